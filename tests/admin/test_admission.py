@@ -132,6 +132,7 @@ def degraded_scheduler(
         yield scheduler
 
 
+@pytest.mark.slow
 def test_enrollment_times_out_when_scheduler_has_no_quorum(
     tmp_path: Path, degraded_scheduler: EmbeddedDaemon
 ) -> None:
@@ -142,6 +143,7 @@ def test_enrollment_times_out_when_scheduler_has_no_quorum(
         request_admission(home, parse_invite_token(invite.code))
 
 
+@pytest.mark.slow
 def test_join_with_secret_issues_own_credentials_when_scheduler_has_no_quorum(
     tmp_path: Path, secret_path: Path, degraded_scheduler: EmbeddedDaemon
 ) -> None:

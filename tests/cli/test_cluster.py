@@ -46,6 +46,7 @@ def test_members_shows_roles_and_zones_only_when_set(
     assert header.split() == ["MACHINE", "ADDRESS", "STATE", *columns, "ID"]
 
 
+@pytest.mark.slow
 def test_members_describes_machine_as_status_does(run: RunCli, daemon: EmbeddedDaemon) -> None:
     daemon.add_peer()
 

@@ -37,6 +37,7 @@ def test_set_preserves_comments(run: RunCli, config: Path) -> None:
     assert run("config", "get", "store.quota_bytes").out == f"{2 * 2**30}\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "text",
     [

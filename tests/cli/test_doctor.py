@@ -26,6 +26,7 @@ def test_doctor_suggests_node_start_when_node_is_stopped(run: RunCli, home: Home
     assert "node start" in checks["node"]["hint"]
 
 
+@pytest.mark.slow
 def test_doctor_passes_when_node_is_healthy(run: RunCli, daemon: EmbeddedDaemon) -> None:
     result = run("--json", "doctor")
     assert [check["check"] for check in result.json["checks"] if not check["ok"]] == []
@@ -69,6 +70,7 @@ def test_doctor_checks_holders_and_last_export_of_task(
     assert not passed["last export"]
 
 
+@pytest.mark.slow
 def test_doctor_detects_clock_skew(
     run: RunCli, daemon: EmbeddedDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -82,6 +84,7 @@ def test_doctor_detects_clock_skew(
     assert "NTP" in far["hint"]
 
 
+@pytest.mark.slow
 def test_doctor_continues_after_failed_request(
     run: RunCli, daemon: EmbeddedDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -38,6 +38,7 @@ def test_closed_stdio_does_not_change_exit_code(daemon: EmbeddedDaemon, closed: 
     assert run_shell(daemon, f"GC stat y {closed}").returncode == 3
 
 
+@pytest.mark.slow
 def test_import_fails_when_stdin_is_closed(daemon: EmbeddedDaemon) -> None:
     result = run_shell(daemon, "GC import -i x - <&-")
     assert result.returncode == UsageError.exit_code

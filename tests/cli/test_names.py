@@ -50,6 +50,7 @@ def list_files(directory: Path) -> list[str]:
     return sorted(str(path.relative_to(directory)) for path in directory.rglob("*"))
 
 
+@pytest.mark.slow
 def test_cp_and_mv_transfer_no_content(run: RunCli, publisher: LocalNode) -> None:
     digest = publisher.import_bytes(os.urandom(2**21), "copy/a", "v1").digest
     assert run("--json", "cp", "copy/a", "copy/b", "-t", "v1").json["tag"] == "v1"
@@ -59,6 +60,7 @@ def test_cp_and_mv_transfer_no_content(run: RunCli, publisher: LocalNode) -> Non
     assert publisher.stat("copy/c").digest == digest
 
 
+@pytest.mark.slow
 def test_cp_requires_replace_when_destination_exists(run: RunCli, publisher: LocalNode) -> None:
     publisher.import_bytes(b"a", "conflict/a")
     publisher.import_bytes(b"b", "conflict/b")
@@ -95,6 +97,7 @@ def test_previous_version_can_be_exported_and_restored(
     assert nodes[0].read("versions") == b"new"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tag", ["", "v2"])
 def test_rollback_hint_lists_the_versions_when_there_is_only_one(
     run: RunCli, publisher: LocalNode, tag: str
@@ -106,6 +109,7 @@ def test_rollback_hint_lists_the_versions_when_there_is_only_one(
     assert run(*suggested[1:]).out.endswith(" current\n")
 
 
+@pytest.mark.slow
 def test_history_marks_versions_after_renewal_and_deletion(daemon: EmbeddedDaemon) -> None:
     cache = daemon.cache
     cache.import_bytes(b"old", "x", ttl_s=1000)
@@ -119,6 +123,7 @@ def test_history_marks_versions_after_renewal_and_deletion(daemon: EmbeddedDaemo
     assert (history.previous, history.current) == (None, None)
 
 
+@pytest.mark.slow
 def test_open_stays_with_previous_version_when_name_is_replaced(daemon: EmbeddedDaemon) -> None:
     cache = daemon.cache
     for letter in (b"a", b"b"):
@@ -165,6 +170,7 @@ def test_delete_prefix_keeps_most_recently_written(
     assert not checkout.exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_degraded", [False, True])
 def test_delete_prefix_keeps_entry_when_replaced_after_listing(
     publisher: LocalNode, monkeypatch: pytest.MonkeyPatch, is_degraded: bool
@@ -182,6 +188,7 @@ def test_delete_prefix_keeps_entry_when_replaced_after_listing(
     assert publisher.read("late/a") == b"new"
 
 
+@pytest.mark.slow
 def test_delete_prefix_reports_each_entry_when_some_fail(
     publisher: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -202,6 +209,7 @@ def test_delete_prefix_reports_each_entry_when_some_fail(
     assert [entry.name for entry in caught.value.result.deleted] == ["some/b"]
 
 
+@pytest.mark.slow
 def test_delete_prefix_deletes_nothing_when_listing_is_incomplete(
     publisher: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -213,6 +221,7 @@ def test_delete_prefix_deletes_nothing_when_listing_is_incomplete(
     assert publisher.exists("incomplete/a")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -227,6 +236,7 @@ def test_delete_rejects_ambiguous_arguments(run: RunCli, arguments: tuple[str, .
     assert run("delete", *arguments).code == 2
 
 
+@pytest.mark.slow
 def test_reserved_names_and_fields_are_rejected(publisher: LocalNode) -> None:
     internal = f"{INTERNAL_PREFIX}x"
     publisher.import_bytes(b"data", "reserved")
@@ -253,6 +263,7 @@ def source(tmp_path: Path) -> Path:
     return source
 
 
+@pytest.mark.slow
 def test_import_stores_only_selected_files(run: RunCli, source: Path) -> None:
     (source / "logs" / "outside").symlink_to("/etc")
     filters = ("--include", "*.json", "--exclude", "logs")
@@ -263,6 +274,7 @@ def test_import_stores_only_selected_files(run: RunCli, source: Path) -> None:
     assert run("import", str(source / "a.json"), *filters).code == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tag", ["", "v2"])
 def test_export_hint_lists_the_files_when_nothing_is_selected(
     run: RunCli, publisher: LocalNode, source: Path, tmp_path: Path, tag: str
@@ -274,6 +286,7 @@ def test_export_hint_lists_the_files_when_nothing_is_selected(
     assert "sub/d.txt" in run(*suggested[1:]).out
 
 
+@pytest.mark.slow
 def test_export_downloads_only_selected_files(
     run: RunCli, publisher: LocalNode, source: Path, tmp_path: Path
 ) -> None:
@@ -316,6 +329,7 @@ def test_listing_and_selection_work_when_directory_exceeds_quota(
         assert not [path for path in small.home.rglob("content/**/*") if path.is_file()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["import", "export"])
 def test_exclude_from_follows_gitignore(
     run: RunCli, daemon: EmbeddedDaemon, tmp_path: Path, command: str

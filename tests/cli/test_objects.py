@@ -94,6 +94,7 @@ def test_import_prints_one_line(run: RunCli, daemon: EmbeddedDaemon, file: Path)
     assert second == "x is up to date: 7 B\n"
 
 
+@pytest.mark.slow
 def test_import_prints_only_digest_names_when_quiet(
     run: RunCli, daemon: EmbeddedDaemon, files: Path
 ) -> None:
@@ -129,6 +130,7 @@ def test_import_forwards_all_options(
     ]  # fmt: skip
 
 
+@pytest.mark.slow
 def test_import_names_stdin_by_digest(run: RunCli, daemon: EmbeddedDaemon) -> None:
     with pipe_to_stdin(b"piped"):
         result = run("--json", "import", "--by-digest", "-")
@@ -137,6 +139,7 @@ def test_import_names_stdin_by_digest(run: RunCli, daemon: EmbeddedDaemon) -> No
     assert daemon.cache.read(cid) == b"piped"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("can_splice", [True, False])
 def test_import_reads_large_pipe_with_and_without_splice(
     run: RunCli, daemon: EmbeddedDaemon, monkeypatch: pytest.MonkeyPatch, can_splice: bool
@@ -166,6 +169,7 @@ def test_import_reads_file_redirected_to_stdin(
     assert daemon.cache.read("x") == b"content"
 
 
+@pytest.mark.slow
 def test_import_creates_one_task_per_path(run: RunCli, daemon: EmbeddedDaemon, files: Path) -> None:
     result = run("--json", "import", "-t", "v1", "a", "b", "large")
     assert (result.code, result.err) == (0, "")
@@ -178,6 +182,7 @@ def test_import_creates_one_task_per_path(run: RunCli, daemon: EmbeddedDaemon, f
     assert [line.partition(":")[0] for line in text] == [f"imported {x} as sha256" for x in "ab"]
 
 
+@pytest.mark.slow
 def test_import_continues_after_failed_path(
     run: RunCli, daemon: EmbeddedDaemon, files: Path
 ) -> None:
@@ -282,6 +287,7 @@ def test_stat_applies_local_digest_and_publisher(run: RunCli, daemon: EmbeddedDa
     assert run("stat", "x", "-l", "--timeout", "3s").code == 3
 
 
+@pytest.mark.slow
 def test_export_accepts_flags_or_arguments(
     run: RunCli, daemon: EmbeddedDaemon, tmp_path: Path
 ) -> None:
@@ -331,6 +337,7 @@ def test_export_does_not_overwrite_by_default(
     assert (tmp_path / "out").read_bytes() == b"mine"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "target", "expected"),
     [
@@ -382,12 +389,14 @@ def model(run: RunCli, daemon: EmbeddedDaemon, files: Path) -> Path:
     return files / "models" / "llama"
 
 
+@pytest.mark.slow
 def test_export_saves_directory_inside_path_with_trailing_slash(run: RunCli, model: Path) -> None:
     assert run("export", "org/llama", "models/", "--delete").code == 0
     assert sorted(os.listdir(model.parent)) == ["llama", "other"]
     assert (model / "config").read_text() == "config"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("link_target", ["other", os.devnull])
 def test_export_refuses_symlink_inside_path_with_trailing_slash(
     run: RunCli, model: Path, link_target: str
@@ -398,6 +407,7 @@ def test_export_refuses_symlink_inside_path_with_trailing_slash(
     assert os.listdir(model.parent / "other") == []
 
 
+@pytest.mark.slow
 def test_export_is_up_to_date_only_while_output_is_right(run: RunCli, model: Path) -> None:
     assert run("import", "-i", "config", "source/config").code == 0
     for name, target in (("org/llama", "models/"), ("config", "models/llama/")):
@@ -494,6 +504,7 @@ def test_export_to_stdout_exits_6_when_piece_is_corrupt(
     assert text[:-32].startswith(result.out)
 
 
+@pytest.mark.slow
 def test_export_cancels_download_and_exits_130_when_interrupted(
     run: RunCli, daemon: EmbeddedDaemon, tmp_path: Path
 ) -> None:

@@ -80,6 +80,7 @@ def test_delete_compares_top_level_names(
     assert run("export", *arguments.split(), str(data), "--delete").code == code
 
 
+@pytest.mark.slow
 def test_delete_accepts_earlier_export_of_same_name(daemon: EmbeddedDaemon, tmp_path: Path) -> None:
     output = tmp_path / "output"
     for name in ("README.md", "step-1", "step-2"):

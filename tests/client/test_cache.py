@@ -121,6 +121,7 @@ CONTENTS: dict[str, tuple[Callable[[], AnyContent], bytes]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CONTENTS)
 def test_import_bytes_accepts_buffers_files_and_iterables(
     daemon: EmbeddedDaemon, cache: Cache, name: str
@@ -251,6 +252,7 @@ def test_watch_yields_current_version(cache: Cache) -> None:
     assert next(cache.watch("x")).digest == imported.digest
 
 
+@pytest.mark.slow
 def test_export_files_counts_changes(cache: Cache, tmp_path: Path) -> None:
     for name in ("new", "same", "differs"):
         cache.import_bytes(b"data", name)

@@ -17,6 +17,7 @@ CONTENT = b"content"
 DIGITS = hashlib.sha256(CONTENT).hexdigest()
 
 
+@pytest.mark.slow
 def test_digest_is_one_name_in_either_case(
     cache: Cache, daemon: EmbeddedDaemon, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -389,6 +389,7 @@ def private_dir(tmp_path: Path) -> Path:
     return path
 
 
+@pytest.mark.slow
 @requires_root
 @pytest.mark.parametrize(
     "target", ["planted", "planted/", "planted/.", "own", "parent/model", "planted/../model"]

@@ -51,6 +51,7 @@ def list_names(node: LocalNode) -> list[str]:
     return [task.name for task in node.list()]
 
 
+@pytest.mark.slow
 def test_written_file_can_be_read_back_by_name_and_tag(files: Any, node: LocalNode) -> None:
     with files.open("gossipcache://tables/a.csv?tag=v1", "w") as file:
         file.write("x,y\n1,2\n")
@@ -63,6 +64,7 @@ def test_written_file_can_be_read_back_by_name_and_tag(files: Any, node: LocalNo
         files.open("tables/a.csv")
 
 
+@pytest.mark.slow
 def test_write_replaces_content_unless_exclusive(files: Any) -> None:
     for content in (b"old", b"new"):
         files.pipe_file("x", content)
@@ -72,6 +74,7 @@ def test_write_replaces_content_unless_exclusive(files: Any) -> None:
     assert files.cat_file("x") == b"new"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["set", "set/a"])
 def test_info_etag_changes_when_entry_is_replaced(
     files: Any, node: LocalNode, tmp_path: Path, name: str
@@ -85,6 +88,7 @@ def test_info_etag_changes_when_entry_is_replaced(
     assert etags[0] != etags[1]
 
 
+@pytest.mark.slow
 def test_ls_agrees_with_info(tree: Any, node: LocalNode) -> None:
     for path in ("d", "d/set"):
         assert tree.ls(path) == [tree.info(name) for name in tree.ls(path, detail=False)]
@@ -93,6 +97,7 @@ def test_ls_agrees_with_info(tree: Any, node: LocalNode) -> None:
     assert tree.info("d/set/c")["mtime"] == published_at["d/set"]
 
 
+@pytest.mark.slow
 def test_open_and_ls_succeed_when_entry_is_replaced_concurrently(
     files: Any, node: LocalNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -115,6 +120,7 @@ def test_open_and_ls_succeed_when_entry_is_replaced_concurrently(
     assert listed["size"] == 6
 
 
+@pytest.mark.slow
 def test_open_file_keeps_version_when_entry_is_replaced(files: Any) -> None:
     files.pipe_file("x", b"1" * 900_000)
     with files.open("x") as file:
@@ -124,6 +130,7 @@ def test_open_file_keeps_version_when_entry_is_replaced(files: Any) -> None:
         assert file.read() == b"1" * 899_997
 
 
+@pytest.mark.slow
 def test_open_file_never_mixes_versions(files: Any, node: LocalNode) -> None:
     files.pipe_file("x", b"1" * 4_000_000)
     with node.open("x") as file:
@@ -139,6 +146,7 @@ def count_streaming_reads(node: LocalNode) -> float:
     return float(line.split()[-1])
 
 
+@pytest.mark.slow
 def test_copy_and_move_read_no_content(files: Any, node: LocalNode) -> None:
     files.pipe_file("a?tag=v1", b"content")
     reads = count_streaming_reads(node)
@@ -150,6 +158,7 @@ def test_copy_and_move_read_no_content(files: Any, node: LocalNode) -> None:
     assert count_streaming_reads(node) > reads
 
 
+@pytest.mark.slow
 def test_failed_write_imports_nothing(files: Any, caplog: pytest.LogCaptureFixture) -> None:
     lines = (f"{1 / rest}\n" for rest in (1, 0))
     with pytest.raises(ZeroDivisionError), files.open("half", "w") as file:
@@ -158,6 +167,7 @@ def test_failed_write_imports_nothing(files: Any, caplog: pytest.LogCaptureFixtu
     assert "'half'" in caplog.text
 
 
+@pytest.mark.slow
 def test_transaction_imports_files_only_on_commit(files: Any) -> None:
     with files.transaction:
         files.pipe_file("a", b"1")
@@ -168,6 +178,7 @@ def test_transaction_imports_files_only_on_commit(files: Any) -> None:
     assert not files.exists("b")
 
 
+@pytest.mark.slow
 def test_slashes_in_names_form_directories(files: Any) -> None:
     for name in ("data/a", "data/sub/b", "data.txt"):
         files.pipe_file(name, b"123")
@@ -195,6 +206,7 @@ def test_directory_is_copied_and_moved_recursively(
     assert (files.find("copy"), files.find("moved")) == ([], ["moved/a"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["set?tag=v1/sub/b", "set/sub/b?tag=v1"])
 def test_files_in_imported_directory_are_accessible(
     files: Any, node: LocalNode, tmp_path: Path, name: str
@@ -226,6 +238,7 @@ def test_whole_file_cache_detects_replaced_content(
         assert cached.cat_file("set/a") == cached.cat_file("single") == content
 
 
+@pytest.mark.slow
 def test_cat_file_returns_tail_of_one_version_when_file_is_replaced(
     files: Any, node: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -241,6 +254,7 @@ def test_cat_file_returns_tail_of_one_version_when_file_is_replaced(
     assert files.cat_file("x", -4) == b"TAIL"
 
 
+@pytest.mark.slow
 def test_listing_fails_when_schedulers_do_not_respond(tmp_path: Path) -> None:
     with EmbeddedDaemon(Home(tmp_path / "home")) as daemon:
         daemon.put("data/a", b"content")
@@ -252,6 +266,7 @@ def test_listing_fails_when_schedulers_do_not_respond(tmp_path: Path) -> None:
             files.rm("data", recursive=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "content", [b"first", b"other", bytes(3 * 2**20)], ids=["same", "different", "large"]
 )
@@ -265,6 +280,7 @@ def test_exclusive_open_fails_on_close_when_other_writer_wins(files: Any, conten
     assert files.cat_file("x") == b"first"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["pipe", "put"])
 def test_create_mode_fails_when_other_writer_wins(
     files: Any, node: LocalNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str
@@ -281,6 +297,7 @@ def test_create_mode_fails_when_other_writer_wins(
     assert node.read("x") == b"first"
 
 
+@pytest.mark.slow
 def test_put_imports_file_only_on_commit(files: Any, tmp_path: Path) -> None:
     (tmp_path / "a").write_bytes(b"1")
     with files.transaction:
@@ -289,6 +306,7 @@ def test_put_imports_file_only_on_commit(files: Any, tmp_path: Path) -> None:
     assert files.cat_file("a") == b"1"
 
 
+@pytest.mark.slow
 def test_invalid_calls_raise_builtin_errors(files: Any, node: LocalNode, tmp_path: Path) -> None:
     (tmp_path / "a").write_bytes(b"1")
     node.import_file(tmp_path, "set")
@@ -304,6 +322,7 @@ def test_invalid_calls_raise_builtin_errors(files: Any, node: LocalNode, tmp_pat
         files.put_file(str(tmp_path / "missing"), "x")
 
 
+@pytest.mark.slow
 def test_write_raises_enospc_when_quota_is_exhausted(tmp_path: Path) -> None:
     with EmbeddedDaemon(Home(tmp_path / "home"), {"store.quota_bytes": "64KiB"}) as daemon:
         files = CacheFileSystem(str(daemon.home.path), start=False)
@@ -325,6 +344,7 @@ def test_write_raises_eacces_when_name_is_outside_invite(tmp_path: Path) -> None
     assert caught.value.errno == errno.EACCES
 
 
+@pytest.mark.slow
 def test_exists_fails_when_node_is_unreachable(tmp_path: Path) -> None:
     with pytest.raises(NodeUnreachable):
         CacheFileSystem(str(tmp_path), start=False).exists("x")
@@ -343,6 +363,7 @@ def test_written_files_survive_writer_node_when_copies_is_set(tmp_path: Path) ->
         assert [reader.read(name) for name in ("piped", "put", "moved")] == [b"1", b"2", b"3"]
 
 
+@pytest.mark.slow
 def test_write_logs_warning_when_copies_are_missing(
     files: Any, node: LocalNode, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -354,6 +375,7 @@ def test_write_logs_warning_when_copies_are_missing(
     assert files.cat(["piped", "put"]) == {"piped": b"1", "put": b"2"}
 
 
+@pytest.mark.slow
 def test_open_file_has_size(files: Any) -> None:
     files.pipe_file("x", b"123")
     with files.open("x") as file:
@@ -361,6 +383,7 @@ def test_open_file_has_size(files: Any) -> None:
     assert files.tail("x", 2) == b"23"
 
 
+@pytest.mark.slow
 def test_find_descends_into_directory_entry(tree: Any) -> None:
     assert tree.find("d") == ["d/a", "d/set/c", "d/sub/b"]
 
@@ -373,6 +396,7 @@ def test_written_file_takes_precedence_over_directory_entry(tree: Any) -> None:
     assert tree.isdir("d/set/more")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "target", "expected"),
     [("a", "to/", "to/a"), ("d/a?tag=v1", "to", "to"), ("a*", "to", "to/a")],
@@ -386,6 +410,7 @@ def test_copy_and_get_place_file_when_name_is_top_level_or_tagged(
     assert node.read(expected) == (tmp_path / expected).read_bytes() == b"1"
 
 
+@pytest.mark.slow
 def test_get_rejects_name_that_escapes_destination(files: Any, tmp_path: Path) -> None:
     files.pipe({"d/a": b"1", "d/../escaped": b"2"})
     with pytest.raises(ValueError):
@@ -428,6 +453,7 @@ def test_mv_deletes_only_what_it_moved(
     assert list_names(node) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "options", "expected"),
     [
@@ -446,6 +472,7 @@ def test_rm_deletes_only_what_matches(
     assert list_names(node) == expected
 
 
+@pytest.mark.slow
 def test_rm_and_mv_treat_existing_name_as_literal(files: Any, node: LocalNode) -> None:
     files.pipe({"a1": b"1", "a[1]": b"2", "a?": b"3"})
     files.mv("a[1]", "b")
@@ -453,6 +480,7 @@ def test_rm_and_mv_treat_existing_name_as_literal(files: Any, node: LocalNode) -
     assert list_names(node) == ["a1", "b"]
 
 
+@pytest.mark.slow
 def test_rm_and_mv_change_nothing_when_refused(tree: Any, node: LocalNode) -> None:
     calls: list[tuple[int, Any, list[Any]]] = [
         (errno.ENOENT, tree.rm, [["d/a", "missing"]]),
@@ -505,6 +533,7 @@ class TestAbstractSuite(
         return False
 
 
+@pytest.mark.slow
 def test_abstract_suite_includes_every_fsspec_test_class() -> None:
     classes = {value for name, value in vars(abstract).items() if name.endswith("Tests")}
     assert classes <= set(TestAbstractSuite.__bases__)

@@ -117,6 +117,7 @@ def test_export_leaves_shared_directory_open(cache: Cache, project: Path, tmp_pa
     assert list_modes(shared) == MODES | {".": 0o1777}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [5, 2**21])
 def test_single_file_becomes_private_in_every_output(
     cache: Cache, tmp_path: Path, size: int
@@ -161,6 +162,7 @@ def test_fsspec_keeps_file_private(
     assert get_mode(tmp_path / "new/id") == 0o600
 
 
+@pytest.mark.slow
 def test_content_without_mode_of_its_own_is_not_private(cache: Cache, tmp_path: Path) -> None:
     cache.import_bytes(b"data", "bytes")
     with cache.open("written", "wb") as file:

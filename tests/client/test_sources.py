@@ -67,6 +67,7 @@ def test_missing_file_and_broken_symlink_are_distinguished(tmp_path: Path) -> No
     assert dangling.value.message != missing.value.message
 
 
+@pytest.mark.slow
 def test_batch_import_handles_mixed_file_types(daemon: EmbeddedDaemon, tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"mine")
     (tmp_path / "large").write_bytes(bytes(MAX_BATCHED_FILE_BYTES + 1))

@@ -143,6 +143,7 @@ def test_stream_content_returns_all_bytes(daemon: EmbeddedDaemon, client: Contro
     assert b"".join(client.stream_content(ContentRequest(TaskQuery("x")))) == bytes(range(256)) * 20
 
 
+@pytest.mark.slow
 def test_stream_content_raises_integrity_error_midway(
     daemon: EmbeddedDaemon, client: ControlClient
 ) -> None:
@@ -491,6 +492,7 @@ async def test_wait_idle_returns_after_timeout(
     assert trio.current_time() - start == pytest.approx(1800)
 
 
+@pytest.mark.slow
 async def test_socket_is_retired_only_without_pending_clients(tmp_path: Path) -> None:
     home = Home(tmp_path / "home")
     home.prepare()

@@ -43,6 +43,7 @@ async def test_audit_log_records_uid(tmp_path: Path, caplog: pytest.LogCaptureFi
     assert vars(line)["fields"]["user"] == str(os.getuid())
 
 
+@pytest.mark.slow
 async def test_cancelled_node_exits_cleanly(tmp_path: Path) -> None:
     home = Home(tmp_path / "home")
     with trio.CancelScope() as scope:
@@ -96,6 +97,7 @@ async def test_directory_is_readable_as_tar_archive(tmp_path: Path) -> None:
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_second_node_on_same_home_raises_home_in_use(tmp_path: Path) -> None:
     async with open_node(tmp_path / "home"):
         with pytest.raises(HomeInUse):

@@ -54,6 +54,7 @@ def download_model(hub: Path) -> Path:
     return hub / MODEL
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("inner", "link"), [("", "blobs/34cd"), ("snapshots/c0ffee", "model")])
 def test_model_that_the_host_has_downloaded_is_up_to_date(
     update: Update, tmp_path: Path, inner: str, link: str
@@ -79,6 +80,7 @@ def test_pull_keeps_hub_link_and_fetches_its_twin(hosts: FakeHosts, tmp_path: Pa
     assert (output / "twin").read_bytes() == weights
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "flaw",
     ["content", "dangling", "outside", "private", pytest.param("owner", marks=requires_root)],

@@ -78,6 +78,7 @@ def test_frontend_root_does_not_alias_task_of_same_name(gateways: Gateways) -> N
     assert one.node.read("cache") == b"precious"
 
 
+@pytest.mark.slow
 def test_presigned_put_cannot_copy_other_object(token_gateway: GatewayClient) -> None:
     token_gateway("PUT", "/s3/private/object", b"secret", bearer(WRITE_TOKEN))
     time = strftime("%Y%m%dT%H%M%SZ", gmtime())
@@ -105,6 +106,7 @@ def test_presigned_put_cannot_copy_other_object(token_gateway: GatewayClient) ->
 # Browser-based attacks
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("site", ["cross-site", "same-site"])
 def test_cross_site_subresource_request_is_refused(gateways: Gateways, site: str) -> None:
     """Browsers send no Origin header when a page loads a script or an image."""
@@ -137,6 +139,7 @@ def test_stored_html_is_served_with_sandbox_csp(gateways: Gateways) -> None:
 # Malformed input
 
 
+@pytest.mark.slow
 def test_invalid_media_type_cannot_inject_headers_or_break_reads(gateways: Gateways) -> None:
     one, two = gateways
     one("PUT", "/cache/type", b"data", {"Content-Type": "text/\xe9"})
@@ -154,6 +157,7 @@ def test_invalid_media_type_cannot_inject_headers_or_break_reads(gateways: Gatew
     assert one("GET", "/s3/type?list-type=2&continuation-token=x").status == 400
 
 
+@pytest.mark.slow
 def test_forged_metadata_cannot_inject_headers() -> None:
     metadata = (("set-cookie", "evil"), ("x-amz-meta-a", "b"), ("x-amz-meta-\r\nlocation", "evil"))
     info = PathInfo.from_manifest(make_signed_manifest(metadata=metadata))
@@ -161,6 +165,7 @@ def test_forged_metadata_cannot_inject_headers() -> None:
     assert dict(headers).keys() == {"content-type", "last-modified", "x-amz-meta-a"}
 
 
+@pytest.mark.slow
 def test_huge_integers_do_not_cause_server_errors(token_gateway: GatewayClient) -> None:
     digits, writer = "9" * 5000, bearer(WRITE_TOKEN)
     token_gateway("PUT", "/cache/numbers", b"data", writer)
@@ -179,6 +184,7 @@ AMBIGUOUS_CHUNKS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("body", AMBIGUOUS_CHUNKS)
 def test_ambiguous_chunk_framing_cannot_smuggle_request(gateways: Gateways, body: bytes) -> None:
     one, _ = gateways
@@ -191,6 +197,7 @@ def test_ambiguous_chunk_framing_cannot_smuggle_request(gateways: Gateways, body
     assert one("HEAD", "/cache/smuggled").status == 404
 
 
+@pytest.mark.slow
 def test_content_length_with_chunked_encoding_is_rejected(gateways: Gateways) -> None:
     one, _ = gateways
     with RawConnection(one) as line:
@@ -202,6 +209,7 @@ def test_content_length_with_chunked_encoding_is_rejected(gateways: Gateways) ->
         assert line.is_closed()
 
 
+@pytest.mark.slow
 def test_overlong_path_does_not_affect_other_requests(gateways: Gateways) -> None:
     """Small reads and writes from all clients are batched together."""
     one, _ = gateways
@@ -224,6 +232,7 @@ def test_disk_error_during_upload_does_not_crash_node() -> None:
         assert gateway("PUT", "/cache/later", bytes(2 * MIB)).status == 201
 
 
+@pytest.mark.slow
 def test_digest_mismatch_does_not_delete_uploaded_content(gateways: Gateways) -> None:
     """Another client may have uploaded the same content in the meantime."""
     one, _ = gateways
@@ -234,12 +243,14 @@ def test_digest_mismatch_does_not_delete_uploaded_content(gateways: Gateways) ->
     assert one("GET", f"/v2/app/blobs/{digest_of(layer)}").body == layer
 
 
+@pytest.mark.slow
 def test_forged_timestamp_does_not_break_listings() -> None:
     info = PathInfo.from_manifest(make_signed_manifest(created_at=2**63 - 1))
     assert "9999" in info.last_modified
     assert format_timestamp(info.modified_at).startswith("9999")
 
 
+@pytest.mark.slow
 def test_control_characters_do_not_break_listings(gateways: Gateways) -> None:
     one, _ = gateways
     one("PUT", "/cache/shared/good", b"data")
@@ -251,6 +262,7 @@ def test_control_characters_do_not_break_listings(gateways: Gateways) -> None:
         assert any("good" in (each.text or "") or each.text == "shared" for each in listed.iter())
 
 
+@pytest.mark.slow
 def test_prefix_pagination_terminates_for_any_key(gateways: Gateways) -> None:
     """Clients use the last common prefix as the next marker, so it must not be returned again."""
     one, _ = gateways
@@ -269,6 +281,7 @@ PATHOLOGICAL_XML = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("document", PATHOLOGICAL_XML.values(), ids=PATHOLOGICAL_XML)
 def test_pathological_xml_is_rejected(gateways: Gateways, document: bytes) -> None:
     """Parsing the first of these documents would block a node for a minute."""
@@ -277,6 +290,7 @@ def test_pathological_xml_is_rejected(gateways: Gateways, document: bytes) -> No
     assert (response.status, b"MalformedXML" in response.body) == (400, True)
 
 
+@pytest.mark.slow
 def test_excessive_trailers_are_rejected(gateways: Gateways) -> None:
     one, _ = gateways
     trailers = b"".join(b"x-%d: data\r\n" % number for number in range(100))
@@ -321,6 +335,7 @@ STALLING_REQUESTS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("request_", STALLING_REQUESTS)
 def test_stalled_clients_are_evicted_for_new_clients(
     monkeypatch: pytest.MonkeyPatch, request_: bytes
@@ -337,6 +352,7 @@ def test_stalled_clients_are_evicted_for_new_clients(
     serve(client)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("request_", STALLING_REQUESTS)
 def test_stalled_client_is_disconnected_after_idle_timeout(
     monkeypatch: pytest.MonkeyPatch, request_: bytes

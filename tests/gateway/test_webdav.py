@@ -15,6 +15,7 @@ from tests.gateway.conftest import GatewayClient
 Gateways = tuple[GatewayClient, GatewayClient]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [0, 1, 2**20, 2**20 + 1, 9 * 2**20])
 def test_file_round_trip_across_nodes(gateways: Gateways, size: int) -> None:
     one, two = gateways
@@ -30,6 +31,7 @@ def test_file_round_trip_across_nodes(gateways: Gateways, size: int) -> None:
     assert (head.status, head.headers["content-length"], head.body) == (200, str(size), b"")
 
 
+@pytest.mark.slow
 def test_put_accepts_chunked_body(gateways: Gateways) -> None:
     one, two = gateways
     parts = [os.urandom(300_000) for _ in range(10)]
@@ -37,6 +39,7 @@ def test_put_accepts_chunked_body(gateways: Gateways) -> None:
     assert two("GET", "/cache/chunked").body == b"".join(parts)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("folder", ["cache", "s3/bucket"])
 def test_connection_is_kept_alive_after_put(gateways: Gateways, folder: str) -> None:
     connection = http.client.HTTPConnection(gateways[0].address, timeout=10)
@@ -49,6 +52,7 @@ def test_connection_is_kept_alive_after_put(gateways: Gateways, folder: str) -> 
             assert not select.select([connection.sock], [], [], 0.1)[0], "the node closed it"
 
 
+@pytest.mark.slow
 def test_get_supports_range_requests(gateways: Gateways) -> None:
     one, two = gateways
     one("PUT", "/cache/ranges", b"0123456789")
@@ -61,6 +65,7 @@ def test_get_supports_range_requests(gateways: Gateways) -> None:
     assert two("GET", "/cache/ranges", headers=old).status == 200
 
 
+@pytest.mark.slow
 def test_path_can_be_overwritten_and_deleted(gateways: Gateways) -> None:
     one, two = gateways
     for number in range(3):
@@ -73,6 +78,7 @@ def test_path_can_be_overwritten_and_deleted(gateways: Gateways) -> None:
     assert one("GET", "/cache/moves").body == b"0"
 
 
+@pytest.mark.slow
 def test_conditional_requests_compare_etags(gateways: Gateways) -> None:
     one, two = gateways
     fresh = {"If-None-Match": "*"}
@@ -90,6 +96,7 @@ def test_conditional_requests_compare_etags(gateways: Gateways) -> None:
     assert one("DELETE", "/cache/only", headers={"If-Match": etag}).status == 204
 
 
+@pytest.mark.slow
 def test_cas_path_verifies_digest_and_forbids_delete(gateways: Gateways) -> None:
     one, two = gateways
     digest = hashlib.sha256(b"content").hexdigest()
@@ -103,6 +110,7 @@ def test_cas_path_verifies_digest_and_forbids_delete(gateways: Gateways) -> None
     assert one("DELETE", f"/cache/cas/{digest}").status == 405, "names may need it"
 
 
+@pytest.mark.slow
 def test_get_directory_returns_html_index(gateways: Gateways) -> None:
     one, two = gateways
     for path in ("a%20b.whl", "sub/1", "sub/2", "sub/deep/3", "z%3C"):
@@ -116,6 +124,7 @@ def test_get_directory_returns_html_index(gateways: Gateways) -> None:
     assert two("GET", "/cache/folde").status == 404
 
 
+@pytest.mark.slow
 def test_webdav_propfind_mkcol_and_options(gateways: Gateways) -> None:
     one, two = gateways
     one("PUT", "/cache/dav/file", b"data")
@@ -132,6 +141,7 @@ def test_webdav_propfind_mkcol_and_options(gateways: Gateways) -> None:
     assert two("OPTIONS", "/cache/").headers["dav"] == "1"
 
 
+@pytest.mark.slow
 def test_invalid_paths_and_methods_are_rejected(gateways: Gateways) -> None:
     one, _ = gateways
     assert one("PUT", "/cache/folder/", b"data").status == 405
@@ -144,6 +154,7 @@ def test_invalid_paths_and_methods_are_rejected(gateways: Gateways) -> None:
         assert (lost.status, b"under /cache/" in lost.body) == (404, True)
 
 
+@pytest.mark.slow
 def test_copy_and_move_keep_content_type_and_honor_overwrite(gateways: Gateways) -> None:
     one, two = gateways
     one("PUT", "/cache/copied/a", b"data", {"Content-Type": "x/y"})
@@ -164,6 +175,7 @@ def test_copy_and_move_keep_content_type_and_honor_overwrite(gateways: Gateways)
         assert (got.body, got.headers["content-type"]) == (b"data", "x/y")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("copies", [1, 3])
 def test_put_raises_but_never_lowers_copies(gateways: Gateways, copies: int) -> None:
     one, _ = gateways
@@ -175,6 +187,7 @@ def test_put_raises_but_never_lowers_copies(gateways: Gateways, copies: int) -> 
     assert (result.copies, bool(result.warnings)) == (2, copies > 2)
 
 
+@pytest.mark.slow
 def test_put_keeps_file_when_partial_or_modified_since(gateways: Gateways) -> None:
     one, _ = gateways
     one("PUT", "/cache/resumed", b"first")
@@ -184,6 +197,7 @@ def test_put_keeps_file_when_partial_or_modified_since(gateways: Gateways) -> No
     assert one("GET", "/cache/resumed").body == b"first"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "expires"),
     [
@@ -202,6 +216,7 @@ def test_upload_expires_only_when_it_is_in_build_cache(
     assert (one.node.stat(path).expires_at is not None) == expires
 
 
+@pytest.mark.slow
 def test_move_keeps_file_when_it_leaves_build_cache(gateways: Gateways) -> None:
     one, _ = gateways
     assert one("PUT", "/cache/build-cache/app", b"data").status == 201

@@ -104,6 +104,7 @@ async def test_rpc_connection_ignores_speed_but_avoids_loopback(autojump_clock: 
         assert pair.child.pool.find_interface_name(pair.parent.node_id) == "lan"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["dropped", "unreachable"])
 @pytest.mark.parametrize(("better", "worse"), [(FAST, LAN), (LAN, TUNNEL)])
 async def test_broken_address_is_tried_once_until_ranking_expires(

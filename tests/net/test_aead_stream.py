@@ -165,6 +165,7 @@ async def test_cipher_rekeys_after_record_limit(monkeypatch: pytest.MonkeyPatch)
         assert [keys.index(key) for key in keys] == [0, 0, 0, 3, 3, 5, 5]
 
 
+@pytest.mark.slow
 async def test_send_file_is_cancellable_when_receiver_stalls(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(bytes(64 * 2**20))
     file = OsDisk().open(tmp_path / "file", "read")
@@ -176,6 +177,7 @@ async def test_send_file_is_cancellable_when_receiver_stalls(tmp_path: Path) -> 
     file.close()
 
 
+@pytest.mark.slow
 async def test_progress_includes_partial_record() -> None:
     """Otherwise a child on a slow link would conclude that its parents have stalled."""
     async with (

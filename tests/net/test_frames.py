@@ -267,6 +267,7 @@ def test_piece_body_is_exempt_from_message_deadline() -> None:
     assert found.message_deadline() is None
 
 
+@pytest.mark.slow
 def test_exceeding_frame_rate_pauses_reading() -> None:
     found = make_scanner()
     for _ in range(2):

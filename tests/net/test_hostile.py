@@ -233,6 +233,7 @@ BAD_ENVELOPES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", BAD_ENVELOPES)
 async def test_invalid_envelope_closes_connection(case: str) -> None:
     node, honest = make_node(1), make_node(2)
@@ -303,6 +304,7 @@ async def test_invalid_upgrade_response_fails_immediately(http_response: bytes) 
     await port.aclose()
 
 
+@pytest.mark.slow
 async def test_connection_limit_evicts_from_node_with_most_connections() -> None:
     node, honest = make_node(1, env=replace(create_real_env(), max_connections=4)), make_node(2)
     async with run_nodes(node, honest), AsyncExitStack() as stack:
@@ -314,6 +316,7 @@ async def test_connection_limit_evicts_from_node_with_most_connections() -> None
         assert honest.metrics.value("connections_opened") == 1
 
 
+@pytest.mark.slow
 async def test_each_connection_over_limit_evicts_different_connection() -> None:
     """This must hold even while the previously evicted connection is still shutting down."""
     node = make_node(1, env=replace(create_real_env(), max_connections=3))

@@ -129,6 +129,7 @@ async def test_direct_dial_is_skipped_while_node_is_known_to_be_firewalled(
             await trio.sleep(pool.FIREWALL_STATUS_TTL_S)
 
 
+@pytest.mark.slow
 async def test_reverse_dial_is_repeated_after_disconnect(topology: FirewallTopology) -> None:
     async with topology.run():
         await topology.firewalled.echo(topology.scheduler)
@@ -138,6 +139,7 @@ async def test_reverse_dial_is_repeated_after_disconnect(topology: FirewallTopol
             await trio.testing.wait_all_tasks_blocked(0.01)
 
 
+@pytest.mark.slow
 async def test_cancelled_open_channel_does_not_steal_later_channel(
     topology: FirewallTopology,
 ) -> None:
@@ -164,6 +166,7 @@ async def test_cancelled_open_channel_does_not_steal_later_channel(
         assert len(opened) == 3
 
 
+@pytest.mark.slow
 async def test_reverse_channels_count_toward_channel_limit(
     autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -181,6 +184,7 @@ async def test_reverse_channels_count_toward_channel_limit(
             await topology.client.pool.open_channel(topology.firewalled.node_id)
 
 
+@pytest.mark.slow
 async def test_reverse_dial_skips_unresponsive_scheduler(
     autojump_clock: object,
 ) -> None:
@@ -197,6 +201,7 @@ async def test_reverse_dial_skips_unresponsive_scheduler(
         assert trio.current_time() - started_at < 2.0
 
 
+@pytest.mark.slow
 async def test_reverse_dial_starts_early_when_firewall_drops_packets(
     autojump_clock: object,
 ) -> None:
@@ -274,6 +279,7 @@ async def test_dial_reports_refusal_promptly_when_alternate_address_hangs(
         assert client.refused == [target.node_id]
 
 
+@pytest.mark.slow
 async def test_reverse_dial_starts_early_when_alternate_address_is_our_own(
     autojump_clock: object,
 ) -> None:
@@ -287,6 +293,7 @@ async def test_reverse_dial_starts_early_when_alternate_address_is_our_own(
         assert await client.echo(target, timeout_s=1.0) == "HI"
 
 
+@pytest.mark.slow
 async def test_parent_is_unreached_only_until_a_channel_opens(
     autojump_clock: object,
 ) -> None:

@@ -29,6 +29,7 @@ def test_private_key_file_descriptor_is_closed() -> None:
     assert os.listdir("/proc/self/fd") == before
 
 
+@pytest.mark.slow
 async def test_tls_1_2_is_rejected() -> None:
     async def refuse() -> None:
         with pytest.raises(trio.BrokenResourceError):

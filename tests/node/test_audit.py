@@ -55,6 +55,7 @@ def test_audit_log_records_each_mutating_command(
     assert fields[-1]["admission"] == "closed"
 
 
+@pytest.mark.slow
 def test_audit_log_records_each_file_in_batch(caplog: pytest.LogCaptureFixture) -> None:
     async def test(world: SimCluster) -> None:
         machine = world.machines["n0"]

@@ -116,6 +116,7 @@ def test_standalone_node_starts_and_deletes_on_full_disk() -> None:
     run_in_cluster(test, nodes=1)
 
 
+@pytest.mark.slow
 def test_batch_reports_no_space_for_each_item() -> None:
     async def test(world: SimCluster) -> None:
         cids = [f"report {number}" for number in range(5)]
@@ -142,6 +143,7 @@ def test_batch_reports_no_space_for_each_item() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_small_export_bypasses_full_store() -> None:
     """The destination may be on a different disk than the store."""
 

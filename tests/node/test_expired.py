@@ -177,6 +177,7 @@ def test_expired_task_can_be_imported_again_on_its_holder(content: bytes, in_bat
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_inline_response_omits_expired_content() -> None:
     async def test(world: SimCluster) -> None:
         imported = await put(world, "n0", b"small", ttl_s=TTL_S)

@@ -53,6 +53,7 @@ def test_write_waits_briefly_when_other_machine_vanishes(earlier_outages: int) -
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_conditional", [False, True])
 def test_write_waits_briefly_when_other_machine_vanishes_during_it(is_conditional: bool) -> None:
     async def test(world: SimCluster) -> None:
@@ -79,6 +80,7 @@ def test_write_is_confirmed_when_other_machine_is_only_briefly_silent() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_cached_read_does_not_wait_when_only_scheduler_is_off() -> None:
     async def test(world: SimCluster) -> None:
         await put(world, "n0", LARGE)

@@ -262,6 +262,7 @@ def test_survivor_of_two_imports_replaces_and_exports() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_provisional_write_succeeds_when_quorum_returns_before_its_offer() -> None:
     async def test(world: SimCluster) -> None:
         await world.kill("n0")

@@ -50,6 +50,7 @@ names = st.sampled_from([b"a", b"b", b"a-", b"a.b", b"c"])
 paths = st.lists(names, min_size=1, max_size=3).map(b"/".join)
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(st.sets(paths, max_size=6))
 def test_paths_form_valid_listing_unless_they_conflict(chosen: set[bytes]) -> None:

@@ -43,6 +43,7 @@ def test_slow_rates_are_minority_below_median(rates: list[float]) -> None:
     assert all(rate < sorted(rates)[len(rates) // 2] for rate in slow)
 
 
+@pytest.mark.slow
 @given(RATES, st.floats(0.001, 1000.0))
 def test_slow_threshold_scales_with_unit(rates: list[float], unit: float) -> None:
     scaled = compute_slow_threshold([unit * rate for rate in rates])

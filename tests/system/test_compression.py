@@ -80,6 +80,7 @@ def test_expand_block_does_not_expand_a_bomb() -> None:
     assert peak_bytes < 4 * MIB
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("data", [BF16[:8192], TEXT[:8192]], ids=["planes", "whole"])
 def test_expand_block_stays_within_bound_when_fuzzed(data: bytes) -> None:
     random, body = Random(0), compress(data)

@@ -18,6 +18,7 @@ from gossipcache.system.rate_limit import (
 MIB = 2**20
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.floats(0, 5), st.floats(0, 50)), max_size=30))
 def test_token_bucket_never_exceeds_burst_plus_rate(
     requests: list[tuple[float, float]],

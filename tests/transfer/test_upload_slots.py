@@ -168,6 +168,7 @@ def child_of(upload: str) -> NodeId:
     return NodeId(upload[0].encode() * 16)
 
 
+@pytest.mark.slow
 @given(total=st.integers(1, 5), moves=moves)
 def test_first_request_is_overtaken_at_most_once_per_child(
     total: int, moves: list[tuple[str, int]]

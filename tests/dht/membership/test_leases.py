@@ -67,6 +67,7 @@ def test_idle_peers_send_no_datagrams_and_stay_alive(cluster: VirtualCluster) ->
     assert 59 * len(PEERS) <= cluster.renewals <= 61 * len(PEERS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_noticed", [True, False], ids=["connection-refused", "silent"])
 def test_peer_failure_reaches_all_nodes(cluster: VirtualCluster, is_noticed: bool) -> None:
     if is_noticed:
@@ -91,6 +92,7 @@ def test_peer_failure_reaches_all_nodes(cluster: VirtualCluster, is_noticed: boo
     assert cluster.run_until(lambda: cluster.is_converged(ALL), 30) < 10
 
 
+@pytest.mark.slow
 def test_peer_stays_alive_when_all_its_lease_schedulers_crash() -> None:
     cluster = VirtualCluster(seed=3)
     cluster.start_converged(8)
@@ -108,6 +110,7 @@ def test_peer_stays_alive_when_all_its_lease_schedulers_crash() -> None:
     assert dead == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [[0], []], ids=["seed", "known-addresses"])
 def test_peer_rejoins_after_all_schedulers_are_replaced(
     seeds: list[int],

@@ -497,6 +497,7 @@ async def test_node_lacks_configured_role_when_it_is_not_granted(
         assert node.service.me.roles == {"peer"}
 
 
+@pytest.mark.slow
 async def test_keepalive_pings_lease_schedulers(
     autojump_clock: trio.testing.MockClock,
 ) -> None:

@@ -195,6 +195,7 @@ async def test_node_rejoins_from_snapshot_without_seeds(
     nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_saved_member_is_retried_after_join_succeeds(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
@@ -247,6 +248,7 @@ async def test_loopback_clusters_do_not_merge_when_port_is_reused(
     nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_loopback_node_discards_snapshot_when_seed_responds(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:

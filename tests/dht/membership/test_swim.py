@@ -376,6 +376,7 @@ def test_quickly_restarted_node_is_never_marked_dead() -> None:
     assert dead == []
 
 
+@pytest.mark.slow
 def test_paused_node_rejoins_without_declaring_others_dead() -> None:
     cluster = VirtualCluster()
     cluster.start_converged(6)
@@ -430,6 +431,7 @@ def test_node_sends_nothing_after_leaving() -> None:
     assert not [effect for _, number, effect in cluster.log if number == 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("halves", [((0, 1), (2, 3)), ((0,), (1, 2, 3, 4, 5))])
 def test_long_partition_heals(
     halves: tuple[tuple[int, ...], tuple[int, ...]],
@@ -518,6 +520,7 @@ def test_rejoining_node_triggers_few_push_pulls() -> None:
     assert 0 < len(merging) < 30
 
 
+@pytest.mark.slow
 def test_dead_member_is_reaped_after_ttl() -> None:
     cluster = VirtualCluster(config=make_swim_config(dead_member_ttl_s=100.0))
     cluster.start_converged(4)

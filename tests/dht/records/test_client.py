@@ -468,6 +468,7 @@ async def test_scheduler_restores_records_from_disk(
         assert await node.read("model") == written.manifest.digest
 
 
+@pytest.mark.slow
 async def test_scheduler_copies_records_from_replicas_when_journal_is_corrupt(
     autojump_clock: MockClock,
 ) -> None:
@@ -672,6 +673,7 @@ async def test_wiped_scheduler_founds_no_ring_when_cut_off(
         assert await last.read("model") == written.manifest.digest
 
 
+@pytest.mark.slow
 async def test_scheduler_rejoins_after_unnoticed_restart_from_old_snapshot(
     autojump_clock: MockClock,
 ) -> None:

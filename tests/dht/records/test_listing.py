@@ -157,6 +157,7 @@ async def test_one_unresponsive_scheduler_does_not_delay_listing(autojump_clock:
         assert trio.current_time() < started_at + 0.01
 
 
+@pytest.mark.slow
 async def test_listing_reports_two_unresponsive_schedulers(
     autojump_clock: MockClock,
 ) -> None:

@@ -89,6 +89,7 @@ async def test_retry_is_rejected_when_history_no_longer_covers_first_attempt(
             assert response.results[0].code == code
 
 
+@pytest.mark.slow
 async def test_write_flood_does_not_starve_other_writers(autojump_clock: MockClock) -> None:
     async with open_cluster(3) as cluster:
         scheduler = cluster.nodes[0].node_id
@@ -131,6 +132,7 @@ async def test_huge_version_cannot_block_name(autojump_clock: MockClock) -> None
         assert await attacker.read("nightly") == published.manifest.digest
 
 
+@pytest.mark.slow
 async def test_peer_cannot_exhaust_record_capacity(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -308,6 +310,7 @@ async def test_purged_tombstone_does_not_allow_restore(
         assert await two.read("model") is None
 
 
+@pytest.mark.slow
 async def test_fast_clock_does_not_purge_live_records(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

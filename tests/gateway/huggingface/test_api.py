@@ -35,6 +35,7 @@ def get_json(gateway: GatewayClient, path: str) -> Any:
     return json.loads(response.body)
 
 
+@pytest.mark.slow
 def test_hub_serves_imported_directory_on_other_node(gateways: Gateways) -> None:
     one, two = gateways
     weights = os.urandom(3 * 2**20)
@@ -53,6 +54,7 @@ def test_hub_serves_imported_directory_on_other_node(gateways: Gateways) -> None
     assert (part.status, part.body) == (206, weights[5:10])
 
 
+@pytest.mark.slow
 def test_commit_ids_select_tags_and_previous_version(gateways: Gateways) -> None:
     one, two = gateways
     commit_ids = {}
@@ -72,6 +74,7 @@ def test_commit_ids_select_tags_and_previous_version(gateways: Gateways) -> None
     assert [commit["id"] for commit in history] == [heads["main"]]
 
 
+@pytest.mark.slow
 def test_commit_id_of_other_repository_is_not_found(gateways: Gateways) -> None:
     one, _ = gateways
     for name in ("victim", "impostor"):
@@ -80,6 +83,7 @@ def test_commit_id_of_other_repository_is_not_found(gateways: Gateways) -> None:
     assert one("GET", f"/me/victim/resolve/{commit_id}/a").status == 404
 
 
+@pytest.mark.slow
 def test_tree_and_paths_info_list_directory_entries(gateways: Gateways) -> None:
     one, two = gateways
     import_model(one.node, "me/tree", dict.fromkeys(("a", "b/c", "b/d/e"), b""))
@@ -95,6 +99,7 @@ def test_tree_and_paths_info_list_directory_entries(gateways: Gateways) -> None:
     assert [entry["path"] for entry in json.loads(form.body)] == ["b", "b/c"]
 
 
+@pytest.mark.slow
 def test_not_found_responses_have_distinct_error_codes(gateways: Gateways) -> None:
     one, two = gateways
     import_model(one.node, "me/there", {"a": b""})
@@ -114,6 +119,7 @@ def test_not_found_responses_have_distinct_error_codes(gateways: Gateways) -> No
         assert (response.status, response.headers.get("x-error-code")) == (404, code)
 
 
+@pytest.mark.slow
 def test_repository_without_owner_is_entry_of_same_name(gateways: Gateways) -> None:
     one, two = gateways
     import_model(one.node, "alone", {"a": b"1"})
@@ -124,6 +130,7 @@ def test_repository_without_owner_is_entry_of_same_name(gateways: Gateways) -> N
     assert two("GET", "/api/models/datasets/alone").status == 404
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "path", "name"),
     [
@@ -149,6 +156,7 @@ def test_upload_is_refused_with_import_command(
     assert not one.node.exists(name)
 
 
+@pytest.mark.slow
 def test_hub_api_requires_read_token(token_gateway: GatewayClient) -> None:
     import_model(token_gateway.node, "me/guarded", {"a": b""})
     reading = {"Authorization": f"Bearer {READ_TOKEN}"}

@@ -134,6 +134,7 @@ def test_mirror_follows_tag_when_it_moves_or_is_deleted(
     assert gateways[1]("GET", path.replace("latest", digest_of(manifest))).body == manifest
 
 
+@pytest.mark.slow
 def test_mirror_rejects_manifest_when_digest_does_not_match(
     registry: FakeRegistry, gateways: list[GatewayClient]
 ) -> None:
@@ -179,6 +180,7 @@ def test_mirror_recovers_when_registry_has_misreported_size(
     assert gateways[0]("GET", path).body == b"the real content"
 
 
+@pytest.mark.slow
 def test_mirror_lists_all_pages_of_tags(
     registry: FakeRegistry, gateways: list[GatewayClient]
 ) -> None:
@@ -186,6 +188,7 @@ def test_mirror_lists_all_pages_of_tags(
     assert listing["tags"] == ["a", "b"]
 
 
+@pytest.mark.slow
 def test_mirror_reports_unsupported_when_registry_has_no_referrers_api(
     registry: FakeRegistry, gateways: list[GatewayClient]
 ) -> None:
@@ -193,10 +196,12 @@ def test_mirror_reports_unsupported_when_registry_has_no_referrers_api(
     assert (response.status, error_code(response)) == (404, "UNSUPPORTED")
 
 
+@pytest.mark.slow
 def test_mirror_refuses_push(registry: FakeRegistry, gateways: list[GatewayClient]) -> None:
     assert gateways[0]("PUT", build_path(registry, "manifests/v1"), b"{}").status == 405
 
 
+@pytest.mark.slow
 def test_mirror_contacts_no_other_server_when_client_names_one(
     gateways: list[GatewayClient],
 ) -> None:
@@ -205,6 +210,7 @@ def test_mirror_contacts_no_other_server_when_client_names_one(
         assert not other.log
 
 
+@pytest.mark.slow
 def test_mirror_checks_token_service_like_redirect(
     registry: FakeRegistry, gateways: list[GatewayClient], monkeypatch: pytest.MonkeyPatch
 ) -> None:

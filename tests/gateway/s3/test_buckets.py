@@ -10,6 +10,7 @@ from tests.gateway.s3.test_operations import error_of
 NO_SUCH_BUCKET = (404, ["NoSuchBucket"])
 
 
+@pytest.mark.slow
 def test_delete_bucket_fails_when_bucket_never_existed(gateways: Gateways) -> None:
     one, _ = gateways
     assert one("DELETE", "/s3/unknown/key").status == 204
@@ -17,6 +18,7 @@ def test_delete_bucket_fails_when_bucket_never_existed(gateways: Gateways) -> No
     assert one("PUT", "/s3/unknown/key", b"").status == 200
 
 
+@pytest.mark.slow
 def test_delete_bucket_removes_bucket_and_its_uploads(gateways: Gateways) -> None:
     one, two = gateways
     assert one("PUT", "/s3/deleted").status == 200
@@ -28,6 +30,7 @@ def test_delete_bucket_removes_bucket_and_its_uploads(gateways: Gateways) -> Non
     assert "deleted" not in xml_texts(two("GET", "/s3/"), "Name")
 
 
+@pytest.mark.slow
 def test_deleted_bucket_exists_again_when_object_is_stored(gateways: Gateways) -> None:
     one, two = gateways
     one("PUT", "/s3/revived")
@@ -36,6 +39,7 @@ def test_deleted_bucket_exists_again_when_object_is_stored(gateways: Gateways) -
     assert xml_texts(two("GET", "/s3/revived"), "Key") == ["key"]
 
 
+@pytest.mark.slow
 def test_bucket_request_is_refused_when_it_concerns_acl(gateways: Gateways) -> None:
     one, _ = gateways
     for response in (
@@ -48,6 +52,7 @@ def test_bucket_request_is_refused_when_it_concerns_acl(gateways: Gateways) -> N
     assert one("PUT", "/s3/opened", headers={"x-amz-acl": "private"}).status == 200
 
 
+@pytest.mark.slow
 def test_bucket_of_imported_file_outlives_delete_objects(gateways: Gateways) -> None:
     one, two = gateways
     one.node.import_bytes(b"imported", "emptied/key")
@@ -56,6 +61,7 @@ def test_bucket_of_imported_file_outlives_delete_objects(gateways: Gateways) -> 
     assert one("DELETE", "/s3/emptied").status == 204
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bucket", ["192.168.5.123", "a..b", "a.-b", "a-.b"])
 def test_create_bucket_refuses_name_that_import_can_use(gateways: Gateways, bucket: str) -> None:
     one, _ = gateways
@@ -64,6 +70,7 @@ def test_create_bucket_refuses_name_that_import_can_use(gateways: Gateways, buck
     assert one("GET", f"/s3/{bucket}/key").body == b"imported"
 
 
+@pytest.mark.slow
 def test_list_buckets_paginates_within_prefix(gateways: Gateways) -> None:
     one, two = gateways
     for name in ("paged-a", "paged-b", "paged-c"):

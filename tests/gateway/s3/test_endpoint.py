@@ -38,6 +38,7 @@ def presign(gateway: GatewayClient, method: str, path: str, token: str, valid_s:
     return f"{target}&X-Amz-Signature={signature.hex()}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bucket", ["backups", "cache", "api", "s3-prefixed"])
 def test_signed_request_is_served_at_root(token_gateway: GatewayClient, bucket: str) -> None:
     now, path = time.time(), f"/{bucket}/key"
@@ -51,6 +52,7 @@ def test_signed_request_is_served_at_root(token_gateway: GatewayClient, bucket: 
     assert token_gateway("GET", f"{path}?{urlencode(query)}").body == b"data"
 
 
+@pytest.mark.slow
 def test_root_request_gets_s3_error_when_signature_is_wrong(token_gateway: GatewayClient) -> None:
     refused = send_signed(token_gateway, "GET", "/cache/key", b"", "wrong", time.time())
     assert (refused.status, xml_texts(refused, "Code")) == (403, ["SignatureDoesNotMatch"])
@@ -63,6 +65,7 @@ def test_unsigned_request_is_not_served_at_root(gateways: Gateways) -> None:
     assert one("GET", "/unsigned/key").status == 404
 
 
+@pytest.mark.slow
 def test_presigned_url_can_be_used_from_other_site(token_gateway: GatewayClient) -> None:
     url = presign(token_gateway, "PUT", "/browser/key", WRITE_TOKEN)
     preflight = token_gateway("OPTIONS", url, headers=PREFLIGHT)
@@ -73,12 +76,14 @@ def test_presigned_url_can_be_used_from_other_site(token_gateway: GatewayClient)
         assert "access-control-allow-credentials" not in response.headers
 
 
+@pytest.mark.slow
 def test_other_site_can_read_error_when_url_has_expired(token_gateway: GatewayClient) -> None:
     url = presign(token_gateway, "GET", "/browser/key", READ_TOKEN, valid_s=0)
     refused = token_gateway("GET", url, headers=CROSS_SITE)
     assert (refused.status, refused.headers["access-control-allow-origin"]) == (403, "*")
 
 
+@pytest.mark.slow
 def test_other_site_cannot_use_password_of_browser(token_gateway: GatewayClient) -> None:
     password = b64encode(f"any:{WRITE_TOKEN}".encode()).decode()
     headers = CROSS_SITE | {"authorization": f"Basic {password}"}
@@ -88,6 +93,7 @@ def test_other_site_cannot_use_password_of_browser(token_gateway: GatewayClient)
     assert token_gateway("OPTIONS", "/s3/browser/forged", headers=PREFLIGHT).status == 403
 
 
+@pytest.mark.slow
 def test_other_site_is_refused_when_gateway_has_no_tokens(gateways: Gateways) -> None:
     one, _ = gateways
     url = presign(one, "PUT", "/browser/key", "guess")

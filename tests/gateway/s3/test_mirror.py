@@ -134,6 +134,7 @@ def test_mirror_revalidates_within_ttl_only_when_object_is_known_to_have_changed
             assert get(headers={"If-Match": '"newest"'}).body == b"newest"
 
 
+@pytest.mark.slow
 def test_mirror_writes_no_claim_when_object_is_small(
     bucket: FakeBucket, gateways: list[GatewayClient], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -151,6 +152,7 @@ def test_mirror_writes_no_claim_when_object_is_small(
     assert is_claimed == [False, False]
 
 
+@pytest.mark.slow
 def test_mirror_forgets_object_when_origin_has_deleted_it(
     bucket: FakeBucket, gateways: list[GatewayClient], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -162,6 +164,7 @@ def test_mirror_forgets_object_when_origin_has_deleted_it(
     assert send(gateways[1], "data/deleted").status == 503
 
 
+@pytest.mark.slow
 def test_mirror_remembers_object_when_origin_has_refused_one_node(
     bucket: FakeBucket, gateways: list[GatewayClient], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -173,6 +176,7 @@ def test_mirror_remembers_object_when_origin_has_refused_one_node(
     assert send(gateways[0], "data/kept").body == b"data"
 
 
+@pytest.mark.slow
 def test_mirror_honors_metadata_conditions_and_ranges(
     bucket: FakeBucket, gateways: list[GatewayClient]
 ) -> None:
@@ -185,6 +189,7 @@ def test_mirror_honors_metadata_conditions_and_ranges(
     assert b"InvalidRange" in send(gateways[0], "data/typed", range="bytes=9-").body
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("headers", "is_served"),
     [
@@ -210,6 +215,7 @@ def test_mirror_verifies_checksum_when_origin_gives_one_for_whole_object(
     assert send(gateways[0], f"data/{key}").status == (200 if is_served else 502)
 
 
+@pytest.mark.slow
 def test_mirror_lists_through_origin_and_refuses_writes(gateways: list[GatewayClient]) -> None:
     assert (
         b">list-type=2&prefix=a%20b%2F<" in send(gateways[0], "data?prefix=a+b/&list-type=2").body
@@ -221,6 +227,7 @@ def test_mirror_lists_through_origin_and_refuses_writes(gateways: list[GatewayCl
     assert copy.status == 501
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "status"),
     [

@@ -50,6 +50,7 @@ def test_complete_returns_md5_of_part_md5s_and_ends_upload(gateways: Gateways) -
     assert xml_texts(two("GET", "/s3/completed?uploads"), "Key") == []
 
 
+@pytest.mark.slow
 def test_complete_succeeds_again_when_request_is_identical(gateways: Gateways) -> None:
     """SDKs repeat the request if its response is lost."""
     one, two = gateways
@@ -88,12 +89,14 @@ def test_upload_requests_fail_when_upload_was_aborted(gateways: Gateways) -> Non
     assert two("GET", "/s3/aborted/key").body == b"newer"
 
 
+@pytest.mark.slow
 def test_upload_id_is_valid_only_for_its_key(gateways: Gateways) -> None:
     one, _ = gateways
     other = create_upload(one, "/s3/bound/key").replace("/key", "/other")
     assert xml_texts(one("PUT", f"{other}&partNumber=1", b""), "Code") == ["NoSuchUpload"]
 
 
+@pytest.mark.slow
 def test_list_parts_paginates_in_numeric_order(gateways: Gateways) -> None:
     one, two = gateways
     upload = create_upload(one, "/s3/listed-parts/key")
@@ -108,6 +111,7 @@ def test_list_parts_paginates_in_numeric_order(gateways: Gateways) -> None:
     assert xml_texts(first, "IsTruncated") + xml_texts(second, "IsTruncated") == ["true", "false"]
 
 
+@pytest.mark.slow
 def test_list_uploads_paginates_and_groups_keys(gateways: Gateways) -> None:
     one, two = gateways
     for key in ("a", "a", "b/1", "b/2"):
@@ -122,6 +126,7 @@ def test_list_uploads_paginates_and_groups_keys(gateways: Gateways) -> None:
     assert not [task for task in two.node.list() if INTERNAL_PREFIX in task.name]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("root", ["Result", "Error"])
 async def test_slow_response_sends_whitespace_until_document_is_ready(
     autojump_clock: object, root: str

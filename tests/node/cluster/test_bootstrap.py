@@ -70,6 +70,7 @@ def test_schedulers_found_one_ring_when_started_concurrently(
     run_in_cluster(test, nodes=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("absent", ["n0", "n1", "n2"])
 def test_schedulers_found_ring_when_one_never_starts(bootstrap: Bootstrap, absent: str) -> None:
     async def test(world: SimCluster) -> None:

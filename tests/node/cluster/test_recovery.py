@@ -185,6 +185,7 @@ def test_recover_excludes_node_when_old_key_admits_it_meanwhile() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_recover_changes_nothing_when_refused() -> None:
     async def test(world: SimCluster) -> None:
         with pytest.raises(NotPermitted):

@@ -88,6 +88,7 @@ def test_copy_replaces_destination_only_when_asked() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_copy_publishes_nothing_when_source_is_offline() -> None:
     async def test(world: SimCluster) -> None:
         await import_latest(world, "n0", make_content(0))

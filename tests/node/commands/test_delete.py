@@ -251,6 +251,7 @@ def test_delete_is_rejected_when_peer_is_read_only() -> None:
     run_in_cluster(test, nodes=1, peers=1)
 
 
+@pytest.mark.slow
 def test_local_delete_succeeds_when_linked_output_was_modified() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
@@ -294,6 +295,7 @@ def test_local_delete_of_last_copy_requires_force() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_holder_keeps_copy_when_record_does_not_confirm_reported_change() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
@@ -355,6 +357,7 @@ def test_local_delete_keeps_copy_that_another_node_is_publishing() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_local_delete_of_partial_copy_needs_no_other_copy() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", 16 * SIZE)

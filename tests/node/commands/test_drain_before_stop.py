@@ -108,6 +108,7 @@ def test_scale_down_keeps_quorum_when_node_is_still_joining(moment: str) -> None
     run_in_cluster(test, nodes=1)
 
 
+@pytest.mark.slow
 def test_eviction_does_not_rely_on_node_that_is_still_draining() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "shared", SIZE)

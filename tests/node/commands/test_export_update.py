@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from random import Random
 
+import pytest
+
 from gossipcache.requests import SupplyRequest
 from gossipcache.system.filesystem import BytesFile
 from sim.cluster.client import SimNode
@@ -19,6 +21,7 @@ from tests.node.harness import (
 SIZE = 5 * PIECE_BYTES + 3
 
 
+@pytest.mark.slow
 def test_node_downloads_only_pieces_that_were_not_supplied_intact() -> None:
     async def test(world: SimCluster) -> None:
         content = Random(0).randbytes(SIZE)

@@ -81,6 +81,7 @@ def test_cid_defaults_to_sha256_digest() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("digits", ["a" * 64, "A" * 64], ids=["lower", "upper"])
 def test_import_stores_nothing_when_digest_cid_does_not_match(digits: str) -> None:
     async def test(world: SimCluster) -> None:
@@ -440,6 +441,7 @@ def _corrupt(world: SimCluster, name: str, damage: str) -> None:
                 file.write_at(start, bytes([byte ^ 1]))
 
 
+@pytest.mark.slow
 def test_reimport_repairs_corrupt_directory() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_tree("n0", "k", {"a": b"content of a", "b/c": b"content of c"})
@@ -467,6 +469,7 @@ def test_reimport_repairs_copy_when_linked_file_was_edited() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_reimport_switches_between_link_and_copy() -> None:
     async def test(world: SimCluster) -> None:
         for link in (False, True, False):
@@ -477,6 +480,7 @@ def test_reimport_switches_between_link_and_copy() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_reimport_can_pin_but_never_unpins() -> None:
     async def test(world: SimCluster) -> None:
         for pin, is_pinned in ((False, False), (True, True), (False, True)):
@@ -521,6 +525,7 @@ def test_longest_ttl_of_all_imports_applies(
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_ttl_extension_reaches_other_holders() -> None:
     async def test(world: SimCluster) -> None:
         await _import_key(world, "n0", OURS, ttl_s=20)
@@ -548,6 +553,7 @@ def test_holder_checks_record_before_removing_expired_copy() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("again_on", ["n0", "n1"])
 def test_reimport_raises_copy_count(again_on: str) -> None:
     async def test(world: SimCluster) -> None:

@@ -108,6 +108,7 @@ def test_gc_removes_expired_last_copy() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_verify_repairs_corrupt_piece() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
@@ -155,6 +156,7 @@ def test_verify_repairs_when_corruption_cannot_be_recorded() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_verify_continues_when_one_task_cannot_be_checked() -> None:
     async def test(world: SimCluster) -> None:
         for cid in ("a", "b"):
@@ -170,6 +172,7 @@ def test_verify_continues_when_one_task_cannot_be_checked() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_repair_succeeds_on_retry_after_write_error() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)

@@ -77,6 +77,7 @@ def test_create_once_elects_one_successor_when_claim_of_dead_peer_remains() -> N
     run_in_cluster(test, peers=4, prefixes=[NAME.cid])
 
 
+@pytest.mark.slow
 def test_create_once_names_claimant_when_it_waits_and_times_out() -> None:
     async def test(world: SimCluster) -> None:
         callers, reports = Callers(world), list[Progress]()

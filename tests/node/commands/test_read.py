@@ -37,6 +37,7 @@ def count_hashed_leaves(hashed: Mock) -> int:
     return sum(len(call.args[-1]) for call in hashed.call_args_list)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [100_000, LEAF_BYTES - 1])
 async def test_small_sequential_reads_hash_each_leaf_once(
     tmp_path: Path, hashed: Mock, count: int

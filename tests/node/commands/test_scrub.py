@@ -188,6 +188,7 @@ def test_export_waits_while_holder_reverifies_linked_file() -> None:
     run_in_cluster(test, store=StoreConfig(gc_interval_s=10.0))
 
 
+@pytest.mark.slow
 def test_failed_reverification_is_retried_with_backoff() -> None:
     async def test(world: SimCluster) -> None:
         node, log = world.node("n0"), world.machines["n0"].write_user_file("log", b"x" * SIZE)

@@ -103,6 +103,7 @@ def test_diagnose_reports_offline_holder_until_export_succeeds() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_diagnose_reports_read_timeout_as_failed_export() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "k", 10)

@@ -83,6 +83,7 @@ def test_watchers_on_one_node_share_record_read() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_remaining_watcher_takes_over_when_polling_watcher_exits() -> None:
     async def test(world: SimCluster) -> None:
         first = await import_latest(world, "n0", make_content(0, 100))
@@ -101,6 +102,7 @@ def test_remaining_watcher_takes_over_when_polling_watcher_exits() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_watch_ignores_expired_version() -> None:
     async def test(world: SimCluster) -> None:
         await import_latest(world, "n0", make_content(0, 100), ttl_s=5.0)
@@ -111,6 +113,7 @@ def test_watch_ignores_expired_version() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_slow_watcher_skips_to_latest_version() -> None:
     async def test(world: SimCluster) -> None:
         first = await import_latest(world, "n0", make_content(0, 100))

@@ -106,6 +106,7 @@ def test_export_and_stat_fail_fast_when_only_copy_is_corrupt() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_export_timeout_names_offline_holder() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
@@ -204,6 +205,7 @@ def test_export_and_stat_name_dead_holder_of_only_copy() -> None:
     run_in_cluster(test, nodes=4)
 
 
+@pytest.mark.slow
 def test_unresponsive_holders_are_probed_concurrently_and_list_is_truncated(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -254,6 +256,7 @@ def test_not_found_distinguishes_unknown_tagged_expired_and_deleted() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_not_found_does_not_mention_tags_for_untagged_task() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "model", SIZE)
@@ -266,6 +269,7 @@ def test_not_found_does_not_mention_tags_for_untagged_task() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_not_found_hint_shell_quotes_tag() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "model", SIZE, tag="$(reboot)")
@@ -300,6 +304,7 @@ def test_stat_qualifies_miss_when_isolated() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fault",
     [StreamsBlocked(node="n0", for_s=FOREVER_S), Pause(node="n0", for_s=FOREVER_S)],
@@ -319,6 +324,7 @@ def test_stat_fails_fast_when_only_holder_is_unresponsive(fault: AnyFault, nodes
     run_in_cluster(test, nodes=nodes)
 
 
+@pytest.mark.slow
 def test_stat_marks_crashed_holder_unreachable() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)

@@ -108,6 +108,7 @@ def test_copies_on_one_machine_count_once() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_linked_import_is_not_relied_on() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "model", SIZE, link=True)

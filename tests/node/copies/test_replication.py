@@ -76,6 +76,7 @@ def test_import_waits_for_requested_copies() -> None:
     run_in_cluster(test, nodes=5, transfer=SLOW)
 
 
+@pytest.mark.slow
 def test_small_content_is_replicated_inline() -> None:
     async def test(world: SimCluster) -> None:
         for content in (b"old", b"new", b""):
@@ -138,6 +139,7 @@ def test_import_counts_nodes_of_one_machine_once() -> None:
     run_in_cluster(test, nodes=1)
 
 
+@pytest.mark.slow
 def test_handoff_skips_own_machine_when_node_is_untrusted() -> None:
     async def test(world: SimCluster) -> None:
         neighbor, reader = world.add_colocated("gpu1", 2)
@@ -155,6 +157,7 @@ def test_handoff_skips_own_machine_when_node_is_untrusted() -> None:
     run_in_cluster(test, nodes=1)
 
 
+@pytest.mark.slow
 def test_import_and_repair_ignore_copies_on_untrusted_members() -> None:
     async def test(world: SimCluster) -> None:
         result = await world.import_content("n0", "report", SIZE, copies=2)
@@ -666,6 +669,7 @@ def test_node_refuses_pending_copy_when_peer_signs_digest_name_of_another_member
     run_in_cluster(test, nodes=1, peers=1, prefixes=["shared/"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [100, LONG], ids=["inline", "download"])
 def test_node_evicts_nothing_for_copy_when_peer_has_published_it(size: int) -> None:
     async def test(world: SimCluster) -> None:
@@ -703,6 +707,7 @@ def test_import_does_not_count_copy_when_response_is_invalid() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_import_places_no_copy_on_node_without_peer_role() -> None:
     async def test(world: SimCluster) -> None:
         await world.start(world.add_machine(roles=frozenset(["scheduler"])).name)

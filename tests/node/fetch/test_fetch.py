@@ -145,6 +145,7 @@ def test_first_read_of_small_file_takes_one_round_trip() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [0, 1, MAX_INLINE_CONTENT_BYTES])
 def test_content_up_to_inline_limit_is_fetched_inline(size: int) -> None:
     async def test(world: SimCluster) -> None:
@@ -160,6 +161,7 @@ def test_content_up_to_inline_limit_is_fetched_inline(size: int) -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_content_above_inline_limit_is_downloaded_in_pieces() -> None:
     async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 1, MAX_INLINE_CONTENT_BYTES + 1)
@@ -215,6 +217,7 @@ def test_corrupt_inline_content_is_discarded() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_inline_content_for_another_blob_is_ignored() -> None:
     async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 1)
@@ -291,6 +294,7 @@ def test_inline_fetch_falls_back_to_another_holder() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_corrupt_small_copy_is_refetched() -> None:
     async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 1)
@@ -310,6 +314,7 @@ def test_corrupt_small_copy_is_refetched() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_inline_fetch_tolerates_extra_response_entries() -> None:
     def duplicate_entries(honest: Handler) -> Handler:
         async def respond(peer: Peer, message: InlineContentRequest) -> InlineContentResponse:
@@ -325,6 +330,7 @@ def test_inline_fetch_tolerates_extra_response_entries() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.slow
 def test_inline_fetch_times_out_quickly_on_unresponsive_holder() -> None:
     async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 2)
@@ -350,6 +356,7 @@ def test_inline_fetch_honors_upload_rate() -> None:
     run_in_cluster(test, transfer=TransferConfig(upload_rate=512 * 1024))
 
 
+@pytest.mark.slow
 def test_batch_export_keeps_existing_destination() -> None:
     async def test(world: SimCluster) -> None:
         await import_small(world, "n0", 2)

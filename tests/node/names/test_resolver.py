@@ -71,6 +71,7 @@ def test_read_of_cached_digest_name_warns_when_quorum_is_lost() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_read_continues_with_resolved_blob_until_name_is_deleted() -> None:
     async def test(world: SimCluster) -> None:
         blob_ids = []
@@ -98,6 +99,7 @@ def test_read_does_not_fall_back_to_expired_copy_when_no_scheduler_responds() ->
     run_in_cluster(test, nodes=1, peers=1, prefixes=["other"])
 
 
+@pytest.mark.slow
 def test_consistent_read_does_not_report_name_as_missing_when_quorum_is_lost() -> None:
     async def test(world: SimCluster) -> None:
         await world.kill("n1")

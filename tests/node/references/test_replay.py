@@ -406,6 +406,7 @@ def test_failed_replay_is_reported_until_it_succeeds() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_import_survives_when_response_to_earlier_deletion_is_late() -> None:
     async def test(world: SimCluster) -> None:
         is_committed = trio.Event()

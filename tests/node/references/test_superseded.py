@@ -168,6 +168,7 @@ def test_replace_keeps_limited_number_of_references_when_other_machine_is_off() 
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_open", [False, True])
 @patch.object(reconciler, "MAX_SUPERSEDED_VERSIONS", 2)
 def test_replace_keeps_old_version_when_it_is_being_read(is_open: bool) -> None:

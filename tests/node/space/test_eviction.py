@@ -263,6 +263,7 @@ def test_gc_evicts_only_partial_copies_when_no_scheduler_responds() -> None:
     run_in_cluster(test, nodes=1, peers=1)
 
 
+@pytest.mark.slow
 def test_gc_keeps_copy_that_another_node_is_publishing() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "old", SIZE)
@@ -328,6 +329,7 @@ def test_gc_keeps_import_when_other_machines_have_copies() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_import_keeps_last_copy_when_it_also_has_name_with_cache_retention() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "kept", 0, content=make_content(0, SIZE))
@@ -340,6 +342,7 @@ def test_import_keeps_last_copy_when_it_also_has_name_with_cache_retention() -> 
     run_in_cluster(test, nodes=2, store=FOUR_FILE_STORE)
 
 
+@pytest.mark.slow
 def test_gc_keeps_only_newest_version_of_pinned_name() -> None:
     async def test(world: SimCluster) -> None:
         await import_latest(world, "n0", make_content(0))
@@ -367,6 +370,7 @@ def test_batch_import_retries_each_file_when_disk_refuses_whole_batch() -> None:
     run_in_cluster(test, nodes=1)
 
 
+@pytest.mark.slow
 def test_gc_dry_run_does_not_list_copy_that_is_being_read() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "model", SIZE)
@@ -379,6 +383,7 @@ def test_gc_dry_run_does_not_list_copy_that_is_being_read() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_gc_keeps_pinned_version_when_next_one_is_not_published_yet() -> None:
     async def test(world: SimCluster) -> None:
         await import_latest(world, "n0", make_content(0))

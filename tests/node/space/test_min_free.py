@@ -81,6 +81,7 @@ def test_store_accepts_what_fits_when_below_min_free_with_nothing_to_evict() -> 
     run_in_cluster(test, nodes=2, store=STORE)
 
 
+@pytest.mark.slow
 def test_imports_search_for_spare_copies_once_when_below_min_free_with_nothing_to_evict() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n1", "last", SIZE)
@@ -123,6 +124,7 @@ def test_export_evicts_nothing_when_content_exceeds_disk() -> None:
     run_in_cluster(test, store=STORE)
 
 
+@pytest.mark.slow
 def test_import_does_not_evict_wanted_copy_with_cache_retention_to_keep_min_free() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "wanted", PIECE_BYTES, retention="cache", copies=2)

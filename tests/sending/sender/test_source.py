@@ -148,6 +148,7 @@ def test_sender_reads_unchanged_file_only_with_checksum(
     assert len({call.args[0] for call in read.call_args_list}) == (3 if checksum else 0)
 
 
+@pytest.mark.slow
 def test_source_sends_file_for_which_host_has_no_digest(hosts: FakeHosts, model: Path) -> None:
     with closing(scan_source(model)) as found:
         kept, differing = found.compare(Feed(0, 0, b"", Inventory({}), is_pull=False), set())

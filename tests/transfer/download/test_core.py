@@ -786,6 +786,7 @@ def test_stall_does_not_drop_parent_that_is_still_connecting() -> None:
     assert drop_effects(core.handle_timeout(15.0)) == [DropParent(A, None)]
 
 
+@pytest.mark.slow
 def test_total_time_in_upload_queues_is_bounded() -> None:
     malicious = FakeParent(queues_forever=True)
     swarm = SwarmSimulation(3, {A: malicious}).start().run(until=10_000.0)

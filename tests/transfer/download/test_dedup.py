@@ -45,6 +45,7 @@ def test_dedup_finds_pieces_of_other_version(local: StoreHarness) -> None:
     assert not find_duplicates(local, NEW, cid="other").copyable_pieces
 
 
+@pytest.mark.slow
 def test_dedup_assembles_piece_from_leaves_of_several_versions(local: StoreHarness) -> None:
     first, second = random_content(2401 * PIECE, seed=1), random_content(2000 * PIECE + 5, seed=2)
     local.import_bytes(first, cid="model", tag="1")

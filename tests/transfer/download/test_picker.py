@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -197,6 +198,7 @@ def test_withdrawn_piece_is_picked_only_from_other_parents() -> None:
     assert picker.pick(B) == 0
 
 
+@pytest.mark.slow
 @given(
     holdings=st.lists(st.integers(0, 2**24 - 1), min_size=1, max_size=5),
     present=st.integers(0, 2**24 - 1),

@@ -237,6 +237,7 @@ async def test_empty_task_completes_without_parents(
     assert child.harness.blob().is_complete
 
 
+@pytest.mark.slow
 async def test_corrupt_pieces_are_refetched_from_honest_parent(
     board: FakeRpcNetwork, child: SwarmNode, autojump_clock: MockClock
 ) -> None:
