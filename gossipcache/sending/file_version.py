@@ -2,13 +2,14 @@
 
 After each read, we compare the file's stamp with that of the scan:
 
-    equal                    The data is right.
+    equal                    The data is right, unless a program may be writing through mmap(2).
     only another ctime       It was probably renamed, linked or unlinked.
-    a larger size            It has probably only grown.
+    a larger size            It may only have grown. Without a digest of the old bytes, we cannot
+                             tell, and that version is lost.
     anything else            That version is lost.
 
-A rewrite can look like either of the two middle cases, so `confirm` then reads the file again.
-If two passes agree, the file had those bytes at the moment between them.
+In each doubtful case, `confirm` reads the file again. If two passes agree, the file had those
+bytes at every moment between them.
 """
 
 from __future__ import annotations
@@ -26,10 +27,17 @@ from pathlib import Path, PurePath
 
 from blake3 import blake3
 
-from gossipcache.files.stat_cache import CLOCK_TICK_NS, FileStamp
+from gossipcache.errors import IntegrityError
+from gossipcache.files.known_files import hash_range
+from gossipcache.files.stat_cache import CLOCK_TICK_NS, FileStamp, is_settled
 from gossipcache.system.chunks import CHUNK_BYTES
 from gossipcache.system.disk import OsDisk, OsFile, read_with_stat
 from gossipcache.system.filesystem import FileStat
+
+MAX_CAPTURE_ROUNDS = 8
+"""How often a capture goes on with what has been appended. Each round is shorter than the last."""
+MAX_WRITEBACK_AGE_NS = 60 * 10**9
+"""Writes through mmap(2) change the mtime once after each writeback, and so at least this often."""
 
 _close_lock = threading.Lock()
 """Keeps a descriptor open while a reader duplicates it."""
@@ -42,19 +50,32 @@ class FileVersion:
         digest: That of its content, once it is known.
         is_lost: Whether it has changed, has vanished or is unreadable. This is final.
         error: Why it is unreadable, if it has not changed.
-        is_touched: Whether its stamp has changed in a way that may be harmless.
-        has_grown: Whether we have seen it larger.
+        is_touched: Whether its stamp alone does not vouch for its content.
+        may_have_writer: Whether it has been open for writing, for all that we could see.
+        has_grown: Whether it has turned out to be only the start of what a program is writing.
     """
 
-    __slots__ = ("_held", "digest", "error", "has_grown", "is_lost", "is_touched", "path", "stamp")
+    __slots__ = (
+        "_content",
+        "_held",
+        "digest",
+        "error",
+        "has_grown",
+        "is_lost",
+        "is_touched",
+        "may_have_writer",
+        "path",
+        "stamp",
+    )
 
     def __init__(self, path: str, stamp: FileStat | FileStamp) -> None:
         self.path = path
         self.stamp = stamp
         self.digest: bytes | None = None
         self.error: OSError | None = None
-        self.is_lost = self.is_touched = self.has_grown = False
+        self.is_lost = self.is_touched = self.may_have_writer = self.has_grown = False
         self._held: OsFile | None = None
+        self._content: bytes | None = None
 
     def hold(self) -> None:
         """Keep the file open until `release`, so that it no longer needs its name."""
@@ -73,8 +94,47 @@ class FileVersion:
                 return OsDisk().duplicate(self._held)
         return OsDisk().open(PurePath(self.path), "read")
 
+    def stat(self) -> FileStat:
+        """Return the file's present metadata. Raises `OSError`."""
+        _, found = self._read_with_stat(0, 0)
+        return found
+
+    def capture(self) -> FileStat:
+        """Become the version that the file has now, learn its digest, and return its metadata.
+
+        The pass ends at a moment at which the file has just the length that we have read. If a
+        later pass agrees with it, that was a state of the whole file.
+
+        Raises:
+            OSError: The file is unreadable, has shrunk, or grows faster than we read.
+        """
+        hasher, offset = blake3(), 0
+        first = found = self.stat()
+        for _ in range(MAX_CAPTURE_ROUNDS):
+            for start in range(offset, found.size, CHUNK_BYTES):
+                data, _ = self._read_with_stat(start, min(CHUNK_BYTES, found.size - start))
+                hasher.update(data)
+            offset, found = found.size, self.stat()
+            if found.size <= offset:
+                break
+        if found.size != offset:
+            raise OSError(errno.ESTALE, "it has changed", self.path)
+        self.stamp, self.digest = found, hasher.digest()
+        if not is_same_version(found, first) or not is_settled(first, time.time_ns()):
+            self.is_touched = True
+        self.look_for_writer()
+        return found
+
+    def copy_to_memory(self) -> None:
+        """Keep a captured version, so that it outlives even a rewrite in place."""
+        content = self.read(0, self.stamp.size)
+        if content is not None and blake3(content).digest() == self.digest:
+            self._content = content
+
     def read(self, offset: int, count: int) -> bytes | None:
         """Return a range, or None if the version is lost. Only `confirm` vouches for the data."""
+        if self._content is not None:
+            return self._content[offset : offset + count]
         if self.is_lost:
             return None
         try:
@@ -106,9 +166,9 @@ class FileVersion:
         stamp = self.stamp
         if found.inode != stamp.inode:
             self.is_lost = True
-        elif found.size > stamp.size:
+        elif found.size > stamp.size and self.digest is not None:
             self.is_touched = self.has_grown = True
-        elif found.size < stamp.size or found.mtime_ns != stamp.mtime_ns:
+        elif found.size != stamp.size or found.mtime_ns != stamp.mtime_ns:
             self.is_lost = True
         elif found.ctime_ns != stamp.ctime_ns:
             self.is_touched = True
@@ -125,6 +185,25 @@ class FileVersion:
     def refresh(self) -> None:
         """Bring the attributes up to date, without reading any content."""
         self.read(0, 0)
+
+    def look_for_growth(self, check_cancelled: Callable[[], None]) -> None:
+        """Set `has_grown` if a program has gone on writing since we read the file.
+
+        A rewrite takes nothing from a version that its writer had closed. But if it was still open,
+        we may have caught the writer halfway.
+        """
+        if self.has_grown or self.digest is None:
+            return
+        with suppress(OSError, IntegrityError):
+            found = self.stat()
+            is_longer = found.size > self.stamp.size
+            may_be_halfway = self.may_have_writer and self._content is not None
+            if found.inode != self.stamp.inode or not (is_longer or may_be_halfway):
+                return
+            with closing(self._open()) as file:
+                size = min(found.size, self.stamp.size)
+                has_same_start = hash_range(file, 0, size, check_cancelled) == self.digest
+            self.has_grown = is_longer if has_same_start else may_be_halfway
 
     def compute_digest(self, check_cancelled: Callable[[], None]) -> bytes | None:
         """Hash the scanned length, or return None if the version is lost."""
@@ -151,26 +230,39 @@ class FileVersion:
 
     def find_data(self, start: int, end: int) -> tuple[int, int]:
         """Like `DiskFile.find_data`. Only a later read shows whether it was the right version."""
+        if self._content is not None:
+            return start, end
         with suppress(OSError), closing(self._open()) as file:
             start, end = file.find_data(start, end)
         return start, end
 
-    def has_writer(self) -> bool:
-        """Return whether the file is open for writing, in which case it gets no read lease.
+    def look_for_writer(self) -> bool:
+        """Return whether the file is open for writing. Call this before a pass that relies on it.
 
-        We cannot tell on a network file system, or for the file of another user.
+        Such a file gets no read lease. We cannot tell on a network file system, or for the file
+        of another user.
         """
+        refusal = self._try_lease()
+        has_writer = refusal == errno.EAGAIN
+        is_recent = time.time_ns() - self.stamp.mtime_ns < MAX_WRITEBACK_AGE_NS
+        # The stamp shows neither a write through mmap(2), nor the rest of a long write(2).
+        if has_writer or (refusal is not None and is_recent):
+            self.is_touched = self.may_have_writer = True
+        return has_writer
+
+    def _try_lease(self) -> int | None:
+        """Take a read lease and give it back. Return the errno of a refusal."""
         try:
             with closing(self._open()) as file:
                 if file.stat().device in _list_network_devices():
-                    return False
+                    return errno.EOPNOTSUPP
                 # A writer that came just now would send us SIGIO, which kills. SIGURG does not.
                 fcntl.fcntl(file.fileno(), fcntl.F_SETSIG, signal.SIGURG)
                 fcntl.fcntl(file.fileno(), fcntl.F_SETLEASE, fcntl.F_RDLCK)
                 fcntl.fcntl(file.fileno(), fcntl.F_SETLEASE, fcntl.F_UNLCK)
         except OSError as error:
-            return error.errno == errno.EAGAIN
-        return False
+            return error.errno
+        return None
 
 
 @cache

@@ -79,6 +79,9 @@ ATTACKS = {
     "set a time": Attack([FileEntry(b"ckpt/new", len(EVIL), False, bytes(32), mtime_ns=1)]),
     "send a symlink": Attack([SymlinkEntry(b"ckpt/new", b"../.ssh")], [m.Prepare((), (), (), 0)]),
     "skip countless paths": Attack(relayed=[m.Prepare((), (), (b"path",) * 2**17, 0)]),
+    "look up a path outside": Attack(
+        relayed=[m.Prepare((), (), (), 0, shortfall=m.Shortfall(changed=(b"ckpt/../.ssh/id",)))]
+    ),
     "report countless paths": Attack(changed=(b"path",) * 2**17),
     "start a node": Attack(relayed=[DOWNLOAD_FIRST_FILE, m.Start()]),
     "read a file": Attack(

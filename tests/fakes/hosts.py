@@ -70,6 +70,12 @@ def route(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> st
 
 
 @pytest.fixture
+def without_capture(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Treat every file like those of a large source that are not among its most recent."""
+    monkeypatch.setattr("gossipcache.sending.sender.capture.MAX_RECENT_FILES", 0)
+
+
+@pytest.fixture
 def model(tmp_path: Path) -> Path:
     model = tmp_path / "model"
     (model / "sub").mkdir(parents=True)

@@ -6,7 +6,9 @@ A mirror must never trade a whole checkpoint for a broken one. So:
    checkpoint that is being written over its predecessor does not. Its writer may be pausing, so a
    file also counts as growing if it is open for writing, and shorter than our copy.
 2. A symlink is not turned towards something that has not arrived whole.
-3. Nothing is deleted if a file has changed and not arrived, or if a new one has arrived in part.
+3. Nothing is deleted if a path has vanished, or if one that is new to us has not arrived whole.
+   Either may be the successor of what would go. A busy file of which we keep an older copy is not.
+4. A source without any file deletes nothing. It may be the mount point of a missing volume.
 """
 
 from __future__ import annotations
@@ -21,11 +23,11 @@ from msgspec.structs import replace
 from gossipcache.errors import IntegrityError
 from gossipcache.files.tree_update import TreeUpdate
 from gossipcache.model.results import ChangeAction
-from gossipcache.protocol.listing import FileEntry, Listing, SymlinkEntry
+from gossipcache.protocol.listing import DirectoryEntry, FileEntry, Listing, SymlinkEntry
 from gossipcache.ssh.messages import Done, Prepare, Shortfall
 from gossipcache.system.chunks import has_same_bytes, ignore_progress
 from gossipcache.system.disk import MAX_FOLLOWED_SYMLINKS, OsDisk
-from gossipcache.system.filesystem import get_parent_path
+from gossipcache.system.filesystem import decode_path, get_parent_path
 
 
 class ShortfallTracker:
@@ -40,7 +42,10 @@ class ShortfallTracker:
         self._directory = directory
         self._plan = plan
         self._changed: set[bytes] = set()
+        self._vanished: set[bytes] = set()
         self._unreadable: set[bytes] = set()
+        self._dangling: set[bytes] = set()
+        self._spared: set[int] = set()
         self._refused: set[bytes] = set()
         self._undeleted_count = 0
         self.growing: set[bytes] = set()
@@ -49,7 +54,9 @@ class ShortfallTracker:
         if shortfall == Shortfall():
             return
         self._unreadable.update(shortfall.unreadable)
-        self._changed.update(set(shortfall.changed) - self._unreadable)
+        self._dangling.update(shortfall.dangling)
+        self._vanished.update(shortfall.vanished)
+        self._changed.update({*shortfall.changed, *shortfall.vanished} - self._unreadable)
         planned = set(shortfall.growing).intersection((*self._plan.kept, *self._plan.needed))
         planned.update(
             filter(self._is_cut_short, set(shortfall.unfinished) & set(self._plan.needed))
@@ -58,6 +65,19 @@ class ShortfallTracker:
         self.growing -= self._changed | self._unreadable
         self._update.skip(self._changed | self._unreadable)
         self._apply_rules()
+
+    def spare_empty_sources(self) -> None:
+        """Apply the fourth rule. Call this once the plan's shortfall has been added."""
+        for name, position in _find_empty_names(self._update.listing).items():
+            deleted_count = self._count_deletions(below=f"{decode_path(name)}/")
+            if deleted_count:
+                self._undeleted_count += deleted_count
+                self._spared.add(position)
+                self._update.skip([name])
+
+    def _count_deletions(self, below: str = "") -> int:
+        deleted = (change for change in self._update.iter_changes() if change.action == "deleted")
+        return sum(change.path.startswith(below) for change in deleted)
 
     def _is_cut_short(self, position: int) -> bool:
         entry = self._update.listing.entries[position]
@@ -88,16 +108,17 @@ class ShortfallTracker:
 
     def _apply_rules(self) -> None:
         update = self._update
-        incomplete = self._changed | self._find_new(self.growing)
+        incomplete = self._vanished | self._find_new(self._changed | self.growing)
+        unreadable = self._find_new(self._unreadable - self._dangling)
         targets = _resolve_targets(update.listing, bytes(self._directory))
-        broken = _find_broken_links(targets, incomplete, self._unreadable)
+        broken = _find_broken_links(targets, incomplete | unreadable, self._unreadable)
         turned = {link for link in broken if self._get_action(link) == "updated"}
         # A path may stay unreadable for ever, so that alone does not hold back a new link.
         premature = set(filter(self._get_action, _find_broken_links(targets, incomplete, set())))
         self._refuse(turned | premature)
-        if incomplete or turned:  # A link that keeps its old target still needs it.
-            changes = update.iter_changes()
-            self._undeleted_count += sum(change.action == "deleted" for change in changes)
+        # A link that keeps its old target still needs it.
+        if incomplete or unreadable or turned:
+            self._undeleted_count += self._count_deletions()
             self._refuse(set(update.cancel_deletion()))
 
     def _get_action(self, path: bytes) -> ChangeAction | None:
@@ -125,8 +146,20 @@ class ShortfallTracker:
             skipped=len(self._changed | self._unreadable | self._refused),
             refused=self._find_positions(self._refused),
             growing=self._find_positions(self.growing),
+            spared=frozenset(self._spared),
             undeleted=self._undeleted_count,
         )
+
+
+def _find_empty_names(listing: Listing) -> dict[bytes, int]:
+    """Return the top-level names that hold only directories, each with a position below it."""
+    positions, filled = {}, set()
+    for position, entry in enumerate(listing.entries):
+        name = entry.path.partition(b"/")[0]
+        positions[name] = position
+        if not isinstance(entry, DirectoryEntry):
+            filled.add(name)
+    return {name: position for name, position in positions.items() if name not in filled}
 
 
 def _find_broken_links(

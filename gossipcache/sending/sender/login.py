@@ -184,7 +184,7 @@ class Login:
         return self._has_plan and not self._is_streaming and not self._unoffered
 
     def _complete(self, done: messages.Done) -> None:
-        if max(done.refused | done.growing, default=0) >= len(self._listing.entries):
+        if max(done.refused | done.growing | done.spared, default=0) >= len(self._listing.entries):
             raise ProtocolError("invalid message: it names a file that is not listed")
         self.done = done
         if self.traffic is not None:

@@ -9,8 +9,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from gossipcache.errors import GossipcacheError, ProtocolError, UnsupportedVersion, from_code
 from gossipcache.model.results import HostStatus, SendSummary
+from gossipcache.protocol.listing import DirectoryEntry, Listing
 from gossipcache.sending.sender.broadcast import Broadcast
 from gossipcache.sending.sender.link import Feeder
 from gossipcache.sending.sender.login import Host
@@ -21,6 +24,7 @@ from gossipcache.ssh.host_row import StatusCallback
 from gossipcache.ssh.install import Installer
 from gossipcache.ssh.launcher import Launcher
 from gossipcache.ssh.reconnector import Reconnector
+from gossipcache.system.filesystem import list_top_names
 from gossipcache.system.signals import run_interruptibly
 
 
@@ -34,6 +38,8 @@ class SendOutcome(NamedTuple):
     """The paths that some host has received, but has not put in place."""
     growing: set[bytes]
     """The files of which some host has only the start."""
+    empty_names: tuple[bytes, ...]
+    """The sources without any file, whose copies some host has kept in spite of `delete`."""
 
 
 @dataclass
@@ -51,6 +57,7 @@ class SendRun:
     def __post_init__(self) -> None:
         self._timeout_s = self.launcher.options.timeout_s
         self._hosts: list[Host] = []
+        self._first_listing: Listing | None = None
         dry_run = self.compare.dry_run
         self._installer = Installer(self.launcher, may_install=self.install and not dry_run)
         self._would_install = self.install and dry_run and not self.launcher.options.remote_command
@@ -114,10 +121,11 @@ class SendRun:
             for index, destination in enumerate(self.destinations):
                 reconnector = Reconnector(destination.host, self.launcher.options, self.warn)
                 self._hosts.append(Host(index, destination, progress, reconnector))
+        vanished = self._find_vanished(feeder.listing)
         broadcast = Broadcast(
             feeder,
             self._installer,
-            self.compare,
+            replace(self.compare, vanished=vanished),
             options=self.scan.options,
             source_connection=source_connection,
             timeout_s=self._timeout_s,
@@ -126,7 +134,25 @@ class SendRun:
         )
         statuses = await broadcast.run(self._hosts if feeder.listing.entries else ())
         report = await feeder.build_report()
+        report = replace(report, changed=(*report.changed, *vanished))
         if not (statuses or report.unreadable or report.changed):
             raise ProtocolError("invalid listing: it is empty")
-        refused, growing = broadcast.find_incomplete_paths()
-        return SendOutcome(statuses, broadcast.summarize(report), report, refused, growing)
+        return SendOutcome(
+            statuses,
+            broadcast.summarize(report),
+            report,
+            refused=broadcast.collect_paths(lambda done: done.refused),
+            growing=broadcast.collect_paths(lambda done: done.growing),
+            empty_names=list_top_names(broadcast.collect_paths(lambda done: done.spared)),
+        )
+
+    def _find_vanished(self, listing: Listing) -> tuple[bytes, ...]:
+        """Return what only the first scan had. After a reboot, a volume may be missing or wiped."""
+        if self._first_listing is None:
+            self._first_listing = listing
+            return ()
+        return tuple(_list_files_and_links(self._first_listing) - _list_files_and_links(listing))
+
+
+def _list_files_and_links(listing: Listing) -> set[bytes]:
+    return {entry.path for entry in listing.entries if not isinstance(entry, DirectoryEntry)}

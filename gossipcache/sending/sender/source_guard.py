@@ -128,8 +128,12 @@ class LoginGuard:
             self._expected_setup = [messages.Start, messages.Join]
 
     def _check_shortfall(self, shortfall: messages.Shortfall) -> None:
-        paths = (*shortfall.changed, *shortfall.unreadable)
+        paths = (*shortfall.changed, *shortfall.vanished, *shortfall.unreadable)
         _check_failure_count(len(paths), self._max_failures)
+        _check_failure_count(len(shortfall.dangling), len(shortfall.unreadable))
+        # A host looks these paths up, to see whether they are new to it.
+        if any(0 in path or b".." in path.split(b"/") for path in paths):
+            raise ProtocolError("invalid message: it names a path outside the output")
         # A host keeps each parent of such a path, which takes the square of its depth.
         if sum(len(path) * path.count(b"/") for path in paths) > MAX_PARENT_BYTES:
             raise ProtocolError("invalid message: its failed paths are nested too deeply")

@@ -6,6 +6,7 @@ import errno
 import os
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path, PurePath
 
 from msgspec.structs import replace
@@ -26,7 +27,7 @@ from gossipcache.sending.markers import MarkerSearch
 from gossipcache.sending.wildcards import expand_wildcard
 from gossipcache.ssh.messages import Inventory, Scan
 from gossipcache.system.disk import OsDisk
-from gossipcache.system.filesystem import FileStat
+from gossipcache.system.filesystem import FileStat, get_parent_path
 
 
 class SourceTree:
@@ -108,9 +109,14 @@ class SourceTree:
 
     def _add_missing(self, root: bytes, path: str) -> None:
         if os.path.islink(path):
-            self.scanned.unreadable[root] = _make_dangling_error()
+            self._add_dangling_link(root)
         else:
             self.scanned.vanished.append(root)
+
+    def _add_dangling_link(self, path: bytes) -> None:
+        error = OSError(errno.ENOENT, "the target of the symlink does not exist")
+        self.scanned.unreadable[path] = error
+        self.scanned.dangling_links.append(path)
 
     def _add_directory(self, root: bytes, location: PurePath, stat: FileStat) -> None:
         def qualify(inner_path: bytes) -> bytes:
@@ -128,7 +134,7 @@ class SourceTree:
         for path, cause in tree.unreadable.items():
             scanned.unreadable[qualify(path)] = cause
         for path in tree.dangling_links:
-            scanned.unreadable[qualify(path)] = _make_dangling_error()
+            self._add_dangling_link(qualify(path))
         scanned.vanished.extend(map(qualify, tree.vanished))
         scanned.node_homes.extend(map(qualify, tree.node_homes))
         scanned.skipped.extend(tree.skipped)
@@ -144,7 +150,8 @@ class SourceTree:
             # A link that is younger than the scan may lead to something that the scan has missed.
             if found.file_stat.kind == "link" and found.file_stat.ctime_ns in scan_times_ns:
                 scanned.vanished.append(entry.path)
-        for path, directory in tree.directories.items():
+        for path, (directory, file_id) in tree.directories.items():
+            scanned.directories[qualify(path)] = directory, file_id
             if self._is_changed_since_start(directory):
                 self._busy_directories[qualify(path)] = directory
         if tree.entries or not request.path_filter.has_patterns:
@@ -155,6 +162,32 @@ class SourceTree:
     def _is_changed_since_start(self, directory: PurePath) -> bool:
         found = self._disk.stat(directory)
         return found is None or not is_settled(found, self.started_ns)
+
+    def update_file(self, path: bytes, stat: FileStat) -> None:
+        """Take a later look at a file for the scan's own. Call this before using the listing."""
+        entry = build_draft_entry(path, stat, times=self._request.times)
+        self.scanned.entries[path] = replace(
+            self.scanned.entries[path], entry=entry, file_stat=stat
+        )
+
+    def has_replaced_parent(self, path: bytes) -> bool:
+        """Return whether another directory has taken the place of the one that held `path`."""
+        parent = get_parent_path(path)
+        if not parent:
+            return False
+        location, file_id = self.scanned.directories[parent]
+        with suppress(OSError):
+            found = self._disk.stat(location)
+            return found is not None and found.file_id != file_id
+        return False
+
+    def note_lost_file(self, path: bytes) -> None:
+        """Count a file that has changed as vanished, unless only its content is another."""
+        if self.has_replaced_parent(path):
+            # The files that we still hold must not be mixed with those that a host keeps.
+            self.scanned.vanished.append(get_parent_path(path))
+        elif not os.path.lexists(self.scanned.entries[path].path):
+            self.scanned.vanished.append(path)
 
     def note_removed_directories(self) -> None:
         """Count a directory as vanished if it was changing during the scan, and is gone by now.
@@ -190,10 +223,6 @@ def _check_named_path(path: str, stat: FileStat | None) -> None:
         )
     if stat.kind == "other" or not os.path.basename(os.path.abspath(path)):
         raise UsageError(f"cannot send {path}: it is not a file or a named directory")
-
-
-def _make_dangling_error() -> OSError:
-    return OSError(errno.ENOENT, "the target of the symlink does not exist")
 
 
 def _list_outer_directories(tree: ScannedTree, root: PurePath) -> set[Path]:

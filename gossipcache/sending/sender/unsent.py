@@ -21,6 +21,7 @@ def describe_unsent(
     for path, (code, text) in report.unreadable.items():
         by_path[decode_path(path)] = from_os_error(OSError(code, text, decode_path(path)))
     for paths, make_error in (
+        (outcome.empty_names, _make_empty_error),
         (report.changed, _make_changed_error),
         (outcome.refused, _make_refused_error),
         (outcome.growing, _make_growing_error),
@@ -45,6 +46,13 @@ def _make_unreadable_error(report: Report, source_host: str) -> GossipcacheError
     return GossipcacheError(
         f"cannot read {names} on {source_host}: {cause}",
         f"{remedy} and send again, or leave them out with `exclude`",
+    )
+
+
+def _make_empty_error(names: str) -> GossipcacheError:
+    return GossipcacheError(
+        f"cannot delete the files in the copy of {names}: the source is empty",
+        "check that its disk is mounted; to empty the copy on purpose, remove it with rm -r",
     )
 
 

@@ -146,12 +146,11 @@ def test_delete_removes_only_unselected_files_under_the_name(hosts: FakeHosts, m
 
 @pytest.mark.slow
 def test_delete_works_when_nothing_has_to_be_sent(hosts: FakeHosts, tmp_path: Path) -> None:
-    (tmp_path / "empty").mkdir()
-    (hosts.a / "empty").mkdir()
-    (hosts.a / "empty/extra").touch()
-    [status] = send(tmp_path / "empty", "a:", delete=True, rsh=hosts.rsh)
+    create_files(tmp_path / "markers", 1, 0)
+    create_files(hosts.a / "markers", 2, 0)
+    [status] = send(tmp_path / "markers", "a:", delete=True, rsh=hosts.rsh)
     assert count_changes(status) == (0, 0, 1)
-    assert not os.listdir(hosts.a / "empty")
+    assert os.listdir(hosts.a / "markers") == ["00"]
     assert not list(hosts.a.glob("*partial"))
 
 
@@ -360,7 +359,7 @@ def test_small_change_starts_no_node(
 
 @pytest.mark.slow
 def test_dry_run_counts_the_deletions_that_it_cannot_list(hosts: FakeHosts, tmp_path: Path) -> None:
-    (tmp_path / "logs").mkdir()
+    create_files(tmp_path / "logs", 1, 0)
     deep = hosts.a.joinpath("logs", *["x" * 250] * 12)
     deep.mkdir(parents=True)
     for number in range(1500):

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 import shutil
+import signal
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -15,9 +18,8 @@ from gossipcache import send
 from gossipcache.cli.app import main
 from gossipcache.errors import PartialFailure
 from gossipcache.model.results import HostStatus
-from gossipcache.sending.digest_cache import locate_digest_cache
 from gossipcache.sending.file_version import FileVersion
-from gossipcache.sending.sender import open_files
+from gossipcache.sending.sender import capture, open_files
 from gossipcache.system.disk import OsDisk
 from tests.fakes.hosts import MIB, FakeHosts, create_files, describe, once_in_state
 
@@ -81,7 +83,7 @@ def test_checkpoint_survives_its_rotation(
 
     source = str(run) if kind == "push" else "b:run"
     target = str(hosts.a) if kind == "pull" else "a:"
-    send(source, target, rsh=hosts.rsh, delete=True, progress=once_in_state("receiving", rotate))
+    send(source, target, rsh=hosts.rsh, delete=True, progress=once_in_state("comparing", rotate))
     assert describe(mirror) == expected
 
 
@@ -116,14 +118,21 @@ def test_log_is_extended_by_its_end_and_lets_the_mirror_be_pruned(
     assert describe(mirror) == expected
     assert (status.growing, status.skipped, codes) == (1, 0, {"run/log": "source_growing"})
     assert status.network_bytes < MIB
-    assert b"run/log" not in locate_digest_cache("source", run).load().files
+    send(run, "a:", rsh=hosts.rsh)
+    assert describe(mirror) == describe(run)
 
 
 @pytest.mark.usefixtures("route")
 @pytest.mark.parametrize("change", [append, Path.unlink])
 def test_incomplete_checkpoint_replaces_neither_the_old_one_nor_its_link(
-    hosts: FakeHosts, run: Path, mirror: Path, change: Callable[[Path], None]
+    hosts: FakeHosts,
+    run: Path,
+    mirror: Path,
+    change: Callable[[Path], None],
+    request: pytest.FixtureRequest,
 ) -> None:
+    if change is Path.unlink:  # Otherwise the file would be open already, and arrive.
+        request.getfixturevalue("without_capture")
     (run / "best").symlink_to("last/00")
     before = describe(mirror)
     progress = once_in_state("comparing", lambda: change(run / "step-2/01"))
@@ -142,7 +151,7 @@ def test_start_of_a_rewritten_file_does_not_replace_a_whole_one(
     """The writer pauses, and goes on only after the sender has found that it has the file open."""
     monkeypatch.setattr("gossipcache.sending.sender.source.MAX_WRITER_PAUSE_S", 600)
     (mirror / "last.pt").write_text("whole")
-    has_writer = FileVersion.has_writer
+    has_writer = FileVersion.look_for_writer
 
     def ask_and_resume(version: FileVersion) -> bool:
         answer = has_writer(version)
@@ -150,13 +159,13 @@ def test_start_of_a_rewritten_file_does_not_replace_a_whole_one(
             file.write(b"more")
         return answer
 
-    monkeypatch.setattr(FileVersion, "has_writer", ask_and_resume)
+    monkeypatch.setattr(FileVersion, "look_for_writer", ask_and_resume)
     with (run / "last.pt").open("wb", buffering=0) as file:
         file.write(b"the start")
         status, codes = mirror_in_part(hosts)
 
     assert (mirror / "last.pt").read_text() == "whole"
-    assert (status.skipped, status.growing, status.deleted) == (1, 0, 0)
+    assert (status.skipped, status.growing, status.undeleted) == (1, 0, 0)
     assert codes == {"run/last.pt": "source_changed"}
 
 
@@ -222,3 +231,121 @@ def test_checkpoint_that_is_being_removed_during_the_scan_stays_whole(
     monkeypatch.setattr(OsDisk, "list_dir", remove_and_list)
     mirror_in_part(hosts, progress=once_in_state("comparing", step.rmdir))
     assert describe(mirror) == before
+
+
+@pytest.mark.usefixtures("route")
+@pytest.mark.parametrize("is_captured", [True, False])
+def test_database_that_changes_as_it_grows_is_not_cut_to_its_old_length(
+    hosts: FakeHosts, run: Path, mirror: Path, is_captured: bool, request: pytest.FixtureRequest
+) -> None:
+    if not is_captured:
+        request.getfixturevalue("without_capture")
+    sizes = {"small.db": 100, "large.db": 17 * MIB}
+    for name, size in sizes.items():
+        (run / name).write_bytes(b"1" * size)
+
+    def insert_rows() -> None:
+        for name, size in sizes.items():
+            with (run / name).open("r+b") as file:
+                file.write(b"2" * (size + 1))
+
+    _, codes = mirror_in_part(hosts, progress=once_in_state("comparing", insert_rows))
+
+    arrived = {path.name: path.read_bytes() for path in mirror.glob("*.db")}
+    assert arrived == ({"small.db": b"1" * 100} if is_captured else {})
+    assert codes["run/large.db"] == "source_changed"
+
+
+@pytest.mark.usefixtures("route")
+def test_file_is_not_torn_by_writes_through_mmap(hosts: FakeHosts, mirror: Path) -> None:
+    path = create_files(hosts.b / "run", 1, 24 * MIB) / "00"
+    with path.open("r+b") as file, mmap.mmap(file.fileno(), 0) as memory:
+        memory[:] = b"1" * len(memory)  # Later writes to these dirty pages leave the stamp alone.
+        time.sleep(capture.MAX_WRITER_PAUSE_S)
+
+        def rewrite() -> None:
+            memory[:] = b"2" * len(memory)
+
+        _, codes = mirror_in_part(hosts, progress=once_receiving(rewrite), bwlimit=6 * MIB)
+    assert codes == {"run/00": "source_changed"}
+    assert not (mirror / "00").exists()
+
+
+@pytest.mark.parametrize("replaced", ["status.json", "last"])
+def test_capture_follows_a_replaced_file_but_not_a_replaced_directory(
+    hosts: FakeHosts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, replaced: str
+) -> None:
+    """Only some files of a new directory may be captured, and must not join the host's old ones."""
+    run = create_files(hosts.b / "run/last", 2, 100).parent
+    following = create_files(tmp_path / "following/last", 2, 100).parent
+    for directory in (run, following):
+        (directory / "status.json").write_text(directory.name)
+    mirror = create_files(hosts.a / "run/last", 3, 100).parent
+    old_checkpoint = describe(mirror / "last")
+    hold = open_files.OpenFiles.hold
+
+    def replace_and_hold(*args: Any, **kwargs: Any) -> None:
+        if (following / replaced).exists():
+            (run / replaced).rename(tmp_path / "old")
+            (following / replaced).rename(run / replaced)
+        hold(*args, **kwargs)
+
+    monkeypatch.setattr(open_files.OpenFiles, "hold", replace_and_hold)
+    if replaced == "last":
+        mirror_in_part(hosts)
+        assert describe(mirror / "last") == old_checkpoint
+    else:
+        send(run, "a:", rsh=hosts.rsh, delete=True)
+        assert describe(mirror) == describe(run)
+
+
+def test_restarted_log_and_dangling_link_let_the_mirror_be_pruned(
+    hosts: FakeHosts, run: Path, mirror: Path
+) -> None:
+    (mirror / "last").unlink()
+    (mirror / "log").write_text("the first run")
+    (run / "log").write_text("anew")
+    (run / "dangling").symlink_to("nowhere")
+    progress = once_in_state("comparing", lambda: append(run / "log"))
+
+    _, codes = mirror_in_part(hosts, progress=progress, follow_links=True)
+
+    assert codes.keys() == {"run/log", "run/dangling"}
+    assert sorted(os.listdir(mirror)) == ["last", "log", "step-2"]
+
+
+@pytest.mark.parametrize("dry_run", [False, True])
+def test_empty_source_does_not_empty_its_mirror(
+    hosts: FakeHosts, run: Path, mirror: Path, dry_run: bool
+) -> None:
+    (hosts.b / "scratch/lost+found").mkdir(parents=True)
+    only_copy = create_files(hosts.a / "scratch", 2, 100)
+    sources = ["b:run", "b:scratch"]
+
+    with pytest.raises(PartialFailure) as caught:
+        send(sources, str(hosts.a), rsh=hosts.rsh, delete=True, dry_run=dry_run)
+
+    (status,) = caught.value.statuses
+    assert (status.deleted, status.undeleted, list(caught.value.failures)) == (2, 2, ["scratch"])
+    assert sorted(os.listdir(only_copy)) == ["00", "01"]
+    shutil.rmtree(only_copy)  # As the hint says.
+    send(sources, str(hosts.a), rsh=hosts.rsh, delete=True)
+
+
+def test_source_that_loses_its_files_in_a_reboot_does_not_prune_the_mirror(
+    hosts: FakeHosts, run: Path, mirror: Path
+) -> None:
+    (hosts.b / "profile").write_text("echo $$ > pid")
+    before = describe(mirror)
+
+    def reboot() -> None:
+        os.killpg(int((hosts.b / "pid").read_text()), signal.SIGKILL)
+        shutil.rmtree(run)
+        create_files(run, 1, 100)  # The job has started from scratch.
+
+    progress = once_receiving(reboot)
+    with pytest.raises(PartialFailure) as caught:
+        send("b:run", str(hosts.a), rsh=hosts.rsh, delete=True, progress=progress, bwlimit=4 * MIB)
+
+    assert caught.value.failures.keys() == {"run/last", "run/step-2/00", "run/step-2/01"}
+    assert before.items() < describe(mirror).items()

@@ -6,7 +6,6 @@ import os
 from contextlib import closing
 from pathlib import Path
 from typing import Any
-from unittest.mock import create_autospec
 
 import pytest
 import trio
@@ -14,7 +13,6 @@ import trio
 from gossipcache import send
 from gossipcache.errors import Conflict, PartialFailure, SourceChanged
 from gossipcache.sending import file_version
-from gossipcache.sending.file_version import FileVersion
 from gossipcache.ssh.messages import Feed, Inventory
 from gossipcache.system.disk import read_with_stat
 from tests.fakes.hosts import (
@@ -48,8 +46,8 @@ def test_file_that_changes_fails_alone_and_keeps_its_old_copy(
     output = hosts.a / "data/model"
     output.mkdir(parents=True)
     (output / "weights").write_text("old")
-    (output / "extra").touch()
     expected = describe(model) | describe(output)
+    (output / "extra").touch()
 
     def change() -> None:
         os.truncate(model / "weights", MIB)
@@ -62,6 +60,7 @@ def test_file_that_changes_fails_alone_and_keeps_its_old_copy(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("state", ["hashing", "receiving"])
+@pytest.mark.usefixtures("without_capture")
 def test_file_that_changes_inside_a_pack_fails_alone(
     hosts: FakeHosts, tmp_path: Path, state: str
 ) -> None:
@@ -142,10 +141,17 @@ def test_sender_reads_unchanged_file_only_with_checksum(
     hosts: FakeHosts, model: Path, checksum: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     send(model, "a:data", rsh=hosts.rsh)
-    read = create_autospec(FileVersion.read, side_effect=FileVersion.read)
-    monkeypatch.setattr(FileVersion, "read", read)
+    read_inodes, pread = set(), os.pread
+
+    def record_read(descriptor: int, count: int, offset: int) -> bytes:
+        if count:
+            read_inodes.add(os.fstat(descriptor).st_ino)
+        return pread(descriptor, count, offset)
+
+    monkeypatch.setattr(os, "pread", record_read)
     send(model, "a:data", rsh=hosts.rsh, checksum=checksum)
-    assert len({call.args[0] for call in read.call_args_list}) == (3 if checksum else 0)
+    source_inodes = {path.lstat().st_ino for path in model.rglob("*")}
+    assert len(read_inodes & source_inodes) == (3 if checksum else 0)
 
 
 @pytest.mark.slow
@@ -168,6 +174,7 @@ def test_send_refuses_output_that_holds_the_target_of_a_followed_link(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("without_capture")
 def test_changed_file_is_named_when_another_host_fails(hosts: FakeHosts, model: Path) -> None:
     (hosts.b / "profile").write_text("exit 255")
     warnings: list[str] = []
@@ -177,6 +184,7 @@ def test_changed_file_is_named_when_another_host_fails(hosts: FakeHosts, model: 
     assert ["model/weights" in warning for warning in warnings] == [True]
 
 
+@pytest.mark.usefixtures("without_capture")
 async def test_source_has_no_digest_for_file_that_is_edited_while_it_is_hashed(
     hosts: FakeHosts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -37,6 +37,7 @@ REFUSED = [
     "learn a digest outside",
     "set a time",
     "skip countless paths",
+    "look up a path outside",
     "start a node",
     "name a file that is not listed",
     "send a listing that expands",

@@ -64,6 +64,23 @@ def test_unreadable_paths_fail_alone_and_are_not_deleted(
     assert (output / "good").read_text() == ("old" if "--dry-run" in flags else "new")
 
 
+def test_unreadable_new_checkpoint_does_not_cost_the_old_one(
+    hosts: FakeHosts, tmp_path: Path
+) -> None:
+    write_files(tmp_path / "run", ["step-2/config", "step-2/weights"], "new")
+    write_files(hosts.a / "run", ["step-1/config", "step-1/weights"], "old")
+    (tmp_path / "run/step-2/weights").chmod(0)
+    command = "send", tmp_path / "run", "--to", "a:", "--rsh", hosts.rsh, "--delete"
+
+    done = run_unprivileged(*command)
+
+    assert done.returncode == PartialFailure.exit_code
+    assert "--exclude" in done.stderr
+    assert (hosts.a / "run/step-1/weights").exists()
+    assert run_unprivileged(*command, "--exclude", "step-2/weights").returncode == 0
+    assert not (hosts.a / "run/step-1").exists()
+
+
 @pytest.mark.parametrize("closed", ["hub/models--x", "hub"])
 def test_send_deletes_nothing_when_whole_source_is_unreadable(
     hosts: FakeHosts, source: Path, tmp_path: Path, closed: str
