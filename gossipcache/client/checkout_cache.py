@@ -3,7 +3,8 @@
 ```
 TASK_ID/DIGEST-SIZE/NAME       the checkout
 TASK_ID/DIGEST-SIZE/.lock      held while it is written or removed; its mtime is the last `get`
-TASK_ID/DIGEST-SIZE/.mtime     the modification times of its hard links when it was created
+TASK_ID/DIGEST-SIZE/.mtime     the modification times of its hard links when it was written
+TASK_ID/DIGEST-SIZE/.stamps    the state of its entries; see `checkout_repair`
 TASK_ID/DIGEST-SIZE/.orphaned  its mtime is when we noticed that the store lacks the content
 ```
 
@@ -17,7 +18,6 @@ import math
 import os
 import re
 import shutil
-import stat
 import time
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
@@ -25,10 +25,9 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-import msgspec
-
 from gossipcache.client.api import ControlClient
-from gossipcache.errors import GossipcacheError, NoSpace, TimedOut, from_os_error
+from gossipcache.client.checkout_repair import repair_checkout, verify_checkout
+from gossipcache.errors import Conflict, GossipcacheError, NoSpace, TimedOut, from_os_error
 from gossipcache.home.directory import FileLock
 from gossipcache.model.ids import derive_task_id, is_hex_digest
 from gossipcache.model.results import StoreLookup
@@ -40,7 +39,6 @@ MAX_TASKS_OVER_QUOTA = 2
 PRUNE_INTERVAL_S = 10.0
 MAX_TASKS_FOR_FULL_SCAN = 100
 _TRASH_PREFIX = ".trash-"
-_WRITE_BITS = 0o222
 
 LookUpTasks = Callable[[Sequence[str]], StoreLookup]
 """Look up task ids, in hex, in the node's store."""
@@ -74,9 +72,9 @@ class CheckoutCache:
     ) -> Path:
         """Return the checkout with `task.digest`, and prune expired ones.
 
-        A missing checkout is created by calling `write(path)`, which must write durably. Other
-        processes and threads wait up to `timeout_s` for the write to finish. Raises `TimedOut` and
-        the errors of `write`.
+        If the checkout is missing or damaged, `write(path)` must durably write a copy to a new
+        path. Other processes and threads wait up to `timeout_s` for the write to finish. Raises
+        `Conflict`, `TimedOut` and the errors of `write`.
         """
         assert task.digest is not None
         task_id = derive_task_id(task.cid, task.tag).hex()
@@ -84,15 +82,15 @@ class CheckoutCache:
         path, is_new = directory / _derive_file_name(task.cid), False
         try:
             with _lock_checkout_directory(directory, math.inf if timeout_s is None else timeout_s):
-                is_new = not _is_intact(path)
+                is_new = not verify_checkout(path)
                 if is_new:
-                    staged = directory / ".staged"
-                    _remove_file_or_tree(staged)  # A killed process may have left it behind.
-                    write(staged)
-                    _make_read_only(staged)
-                    (directory / ".mtime").write_bytes(_encode_link_mtimes(staged))
-                    _remove_file_or_tree(path)  # rename(2) ignores two links to one file.
-                    staged.rename(path)
+                    repair_checkout(path, write)
+                    # This records the directories, so that the next call need not examine them.
+                    if not verify_checkout(path):
+                        raise Conflict(
+                            f"cannot check out {task.cid!r}: another program is changing {path}",
+                            "stop that program, or use export() for a copy of your own",
+                        )
                 with suppress(OSError):
                     _touch(directory / ".lock")
                     (directory / ".orphaned").unlink()
@@ -305,43 +303,3 @@ def _derive_file_name(cid: str) -> str:
     """Derive a safe file name from `cid`, keeping the extension because programs rely on it."""
     name = re.sub(r"[^\w.+=@-]", "-", cid.rstrip("/").rpartition("/")[2]).lstrip(".")
     return name.encode()[-200:].decode(errors="ignore") or "content"
-
-
-def _is_intact(path: Path) -> bool:
-    """Return whether the checkout exists, and was not modified through another hard link."""
-    try:
-        mtimes = msgspec.msgpack.decode(
-            path.with_name(".mtime").read_bytes(), type=dict[bytes, int]
-        )
-        return path.exists() and all(
-            (path / os.fsdecode(name)).stat().st_mtime_ns == mtime_ns
-            for name, mtime_ns in mtimes.items()
-        )
-    except (FileNotFoundError, NotADirectoryError, msgspec.DecodeError):
-        return False
-
-
-def _encode_link_mtimes(checkout: Path) -> bytes:
-    """Encode the modification times of a file, or of the hard links in a directory."""
-    paths = [checkout]
-    if checkout.is_dir():
-        links = (path for path in checkout.rglob("*") if path.lstat().st_nlink > 1)
-        paths = [path for path in links if path.is_file()]
-    return msgspec.msgpack.encode(
-        {os.fsencode(path.relative_to(checkout)): path.stat().st_mtime_ns for path in paths}
-    )
-
-
-def _make_read_only(checkout: Path) -> None:
-    """Make a checkout's files read-only. Directories stay writable so that users can delete it."""
-    for path in checkout.rglob("*") if checkout.is_dir() else (checkout,):
-        mode = path.lstat().st_mode
-        if stat.S_ISREG(mode) and mode & _WRITE_BITS:
-            path.chmod(mode & ~_WRITE_BITS)
-
-
-def _remove_file_or_tree(path: Path) -> None:
-    if path.is_dir():
-        shutil.rmtree(path)
-    else:
-        path.unlink(missing_ok=True)

@@ -14,6 +14,12 @@ import msgspec
 import trio
 
 from gossipcache.client.checkout_cache import CheckoutCache
+from gossipcache.client.checkout_repair import (
+    DirectoryRecord,
+    EntryStamp,
+    _load_records,
+    _save_records,
+)
 from gossipcache.client.user_service import UserService
 from gossipcache.daemon.token_file import parse_token_file
 from gossipcache.dht.membership.member import SavedMember
@@ -159,7 +165,20 @@ def _check_out(home: Home) -> None:
 
     query = TaskQuery("team/.my model.bin", "tag", "blake3:" + make_noise(32).hex())
     store = StoreLookup({}, 100, (), {})
-    CheckoutCache(home.checkouts_path).get_or_create(query, 7, write, lambda _ids: store, None)
+    checkouts = CheckoutCache(home.checkouts_path)
+    path = checkouts.get_or_create(query, 7, write, lambda _ids: store, None)
+    path.with_name(".stamps").unlink()  # It contains inode numbers, and has a sample of its own.
+
+
+def _write_checkout_stamps(home: Home) -> None:
+    stamp = EntryStamp(size=1, inode=2, mtime_ns=3, ctime_ns=4, mode=5, target=b"target")
+    entries = msgspec.Raw(msgspec.msgpack.encode({b"name": stamp}))
+    _save_records(home.path, {b"a/b": DirectoryRecord(entries, verified=stamp)})
+
+
+def _read_checkout_stamps(home: Home) -> Any:
+    records = _load_records(home.path).items()
+    return [[path, [*record.decode_entries().items()], record.verified] for path, record in records]
 
 
 ENCODINGS = {
@@ -168,6 +187,7 @@ ENCODINGS = {
         lambda home: remember_host(home, "user@host", KnownHost("ab", "ssh", "command", "dir")),
         read_known_hosts,
     ),
+    "stamps of a checkout": _in_home(_write_checkout_stamps, _read_checkout_stamps),
     "config.toml": _in_home(lambda home: update_config(home, _SETTINGS), _read_config),
     "members.json": _in_home(
         _write_members, lambda home: [trio.run(_open_snapshot(home).load), home.has_saved_members()]
