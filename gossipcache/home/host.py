@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 MOUNT_TABLE = Path("/proc/self/mounts")
+MOUNT_INFO = Path("/proc/self/mountinfo")
 # 9p and virtiofs are omitted because they back the volumes of desktop containers, whose host name
 # changes with every run.
 NETWORK_FILE_SYSTEMS = frozenset((
@@ -76,12 +77,29 @@ def is_on_network_file_system(path: Path) -> bool:
     types: dict[str, str] = {}
     for line in _read_text(MOUNT_TABLE).split("\n")[:-1]:
         _, escaped, kind, *_ = line.split(" ")
-        mount_point = re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), escaped)
+        mount_point = _unescape(escaped)
         types[mount_point] = kind.removeprefix("fuse.")  # A later mount hides an earlier one.
     for directory in map(str, (resolved, *resolved.parents)):
         if directory in types:
             return types[directory] in NETWORK_FILE_SYSTEMS
     return False
+
+
+def locate_in_file_system(path: Path) -> Path:
+    """Return where `path` is in its own file system, of which a bind mount shows only a part."""
+    resolved = Path(os.path.realpath(path))
+    roots: dict[Path, str] = {}
+    for line in _read_text(MOUNT_INFO).split("\n")[:-1]:
+        root, mount_point = map(_unescape, line.split(" ")[3:5])  # See proc_pid_mountinfo(5).
+        roots[Path(mount_point)] = root
+    for directory in (resolved, *resolved.parents):
+        if directory in roots:
+            return roots[directory] / resolved.relative_to(directory)
+    return resolved
+
+
+def _unescape(field: str) -> str:
+    return re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), field)
 
 
 def _read_text(path: Path) -> str:

@@ -7,6 +7,7 @@ import shlex
 from contextlib import suppress
 from pathlib import Path
 
+from gossipcache.home.user_home import contains_user_home
 from gossipcache.protocol.listing import Listing
 from gossipcache.sending.host.output import Output
 from gossipcache.ssh.channel import SenderChannel
@@ -19,7 +20,7 @@ def warn_about_trailing_slash(channel: SenderChannel, request: Compare, output: 
     if request.slash_command is None or len(output.names) > 1:
         return
     directory = Path(os.path.realpath(output.directory))
-    if Path(os.path.realpath(Path.home())).is_relative_to(directory):
+    if contains_user_home(directory):
         return  # With --delete, that command would empty the home.
     if not _has_namesake(bytes(directory), output.listing):
         return
