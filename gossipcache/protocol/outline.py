@@ -24,6 +24,8 @@ class Outline(Struct, frozen=True, kw_only=True):
     """Where each file starts in the blob."""
     top_names: tuple[bytes, ...]
     """The names at the top level of a directory, whatever the patterns select."""
+    parent_paths: tuple[bytes, ...]
+    """Likewise, the directories in it that are not empty."""
     is_whole: bool
     """Whether all of the blob is selected. If this release wrote it, it starts with `listing`."""
     selected_fraction: float

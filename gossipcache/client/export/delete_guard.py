@@ -1,49 +1,148 @@
 """Keep an export with `delete` from emptying a directory that holds something else.
 
 To `rsync` and `send`, the same words would mean the parent of the output.
+
+An output is *unrelated* if it has no name in common with the content. A common `data` says nothing
+about the `thesis` beside it, though. So a directory is *foreign* if it was there before our first
+export, and the content lacks it. Files never are, because versions name their shards differently.
+
+Every export records the foreign directories that it leaves behind. So an export without `delete`
+cannot vouch for them, and whatever a program adds to the output later is not foreign.
 """
 
 from __future__ import annotations
 
 import os
 import shlex
-from collections.abc import Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import closing, suppress
+from typing import TYPE_CHECKING
 
 from gossipcache.errors import UsageError
 from gossipcache.files.reserved_names import is_reserved_name
+from gossipcache.files.stat_cache import StatCache
 from gossipcache.files.stat_cache_files import StatCacheFile
 from gossipcache.home.directory import Home
+from gossipcache.model.units import MAX_NAMES_IN_MESSAGE, format_truncated_list
 from gossipcache.requests import ExportRequest
+from gossipcache.system.disk import OsDisk
+from gossipcache.system.filesystem import decode_path
 
+if TYPE_CHECKING:
+    from gossipcache.model.results import ResolveResult
+    from gossipcache.protocol.outline import Outline
+
+MIN_COMMON_FILES = 3
+"""Unrelated directories often share `data` or `src`, but rarely the names of this many files."""
 _COMMON_NAME_PREFIXES = (b".", b"README", b"LICENSE")
 """Even unrelated directories have such names in common."""
+_CACHE_NAMES = (b".cache", b"__pycache__")
+"""Tools such as `hf download` create these again."""
 
 
-def needs_related_check(home: Home, request: ExportRequest) -> bool:
-    """Return whether only the content's names can tell if the output is an earlier version."""
-    if not request.delete or request.force or not os.path.isdir(request.path):
-        return False
-    existing = _list_names(request)
-    # The directory may have been reused since our export, so some of that must still be there.
-    previous = StatCacheFile(home, "export", request.path).load()
-    exported = previous.top_names if previous.cid == request.task.cid else ()
-    return not existing.issubset(exported) and _select_distinctive(existing).isdisjoint(exported)
+def check_related(
+    home: Home, request: ExportRequest, describe_content: Callable[[], Outline | ResolveResult]
+) -> None:
+    """Raise `UsageError` if the output is unrelated, or `delete` would hit a foreign path.
+
+    `describe_content` may have to download the listing, so it is called only in case of doubt.
+    """
+    if not request.delete or request.force:
+        return
+    guard = DeleteGuard(request, StatCacheFile(home, "export", request.path).load())
+    if guard.needs_check():
+        content = describe_content()
+        guard.check(set(content.top_names), set(content.parent_paths))
 
 
-def check_related(request: ExportRequest, top_names: Iterable[bytes]) -> None:
-    """Raise `UsageError` unless the output has one of the content's `top_names`."""
-    if _select_distinctive(_list_names(request)).isdisjoint(top_names):
-        path = request.path
-        raise UsageError(
-            f"cannot delete the files in {path}: they seem unrelated to {request.task.cid!r}",
-            f"export to {shlex.quote(os.path.join(path, ''))} to write a directory inside it,"
-            " or add `force` to delete them",
-        )
+class DeleteGuard:
+    """What the output holds before an export, given the `saved` stat cache of the last one.
+
+    The methods take the content's `list_top_names` and `list_parent_paths`.
+    """
+
+    def __init__(self, request: ExportRequest, saved: StatCache) -> None:
+        self._request = request
+        self._root = os.fsencode(request.path)
+        self._names: set[bytes] = set()
+        with suppress(OSError):  # The output may be missing, or a file.
+            names = os.listdir(request.path)
+            self._names = {os.fsencode(name) for name in names if not is_reserved_name(name)}
+        self._foreign_paths = saved.foreign_paths
+        exported = saved.top_names if saved.cid == request.task.cid else ()
+        # The directory may have been reused since our export, so most of that must still be there.
+        distinctive = _select_distinctive(exported)
+        is_intact = len(distinctive & self._names) > len(distinctive) / 2
+        self._is_known = is_intact or self._names.issubset(exported)
+
+    def needs_check(self) -> bool:
+        """Return whether only the content's paths can tell if `delete` is safe."""
+        return not self._is_known or bool(self._select_deletable(self._foreign_paths))
+
+    def check(self, top_names: Collection[bytes], parents: Collection[bytes]) -> None:
+        path, cid = self._request.path, self._request.task.cid
+        hint = f"export to {shlex.quote(os.path.join(path, ''))} to write a directory inside it,"
+        if not self._is_known and _select_distinctive(self._names).isdisjoint(top_names):
+            raise UsageError(
+                f"cannot delete the files in {path}: they seem unrelated to {cid!r}",
+                f"{hint} or add `force` to delete them",
+            )
+        foreign = self._select_deletable(self.iter_foreign_paths(top_names, parents))
+        if foreign:
+            raise UsageError(
+                f"cannot delete the files in {path}: no export of {cid!r} has written"
+                f" {format_truncated_list(foreign, MAX_NAMES_IN_MESSAGE)}",
+                f"{hint} keep them with `exclude`, or add `force` to delete them",
+            )
+
+    def iter_foreign_paths(
+        self, top_names: Collection[bytes], parents: Collection[bytes]
+    ) -> Iterator[bytes]:
+        """Yield the foreign directories that exist now, but nothing below them."""
+        pending = set(self._foreign_paths)
+        if not self._is_known:
+            pending |= self._select_doubtful(top_names)
+        while pending:
+            path = pending.pop()
+            location = os.path.join(self._root, path)
+            with suppress(OSError):  # We could not delete what we cannot list.
+                if path in parents:
+                    pending |= {os.path.join(path, name) for name in _list_subdirectories(location)}
+                elif os.listdir(location):
+                    yield path
+
+    def _select_doubtful(self, top_names: Collection[bytes]) -> set[bytes]:
+        """Return where the output may have foreign directories. The root is empty."""
+        directories = {
+            name for name in self._names if os.path.isdir(os.path.join(self._root, name))
+        }
+        common_files = _select_distinctive(self._names - directories).intersection(top_names)
+        dropped = directories.difference(top_names)
+        if len(common_files) >= MIN_COMMON_FILES and len(common_files) > len(dropped):
+            # This is another version, but a clone may have the only copy of a commit.
+            return dropped & {b".git"}
+        return {b""}
+
+    def _select_deletable(self, paths: Iterable[bytes]) -> list[str]:
+        """Return the paths at or below which `delete` would not spare everything."""
+        from gossipcache.files.atomic_write import OutputOptions
+        from gossipcache.files.leftovers import Leftovers
+
+        deletable = []
+        options = OutputOptions.from_request(self._request)
+        for path in sorted(set(map(decode_path, paths))):
+            with suppress(OSError):  # Then `delete` cannot reach it either.
+                leftovers = Leftovers(OsDisk(), self._request.path, options)
+                with closing(leftovers):
+                    if leftovers.list_deletable(tuple(path.split("/"))):
+                        deletable.append(path)
+        return deletable
 
 
-def _list_names(request: ExportRequest) -> set[bytes]:
-    names = os.listdir(request.path)
-    return {os.fsencode(name) for name in names if not is_reserved_name(name)}
+def _list_subdirectories(directory: bytes) -> list[bytes]:
+    with os.scandir(directory) as entries:
+        names = [entry.name for entry in entries if entry.is_dir(follow_symlinks=False)]
+    return [name for name in names if name not in _CACHE_NAMES]
 
 
 def _select_distinctive(names: Iterable[bytes]) -> set[bytes]:

@@ -8,13 +8,14 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
+from gossipcache.client.export.delete_guard import DeleteGuard
 from gossipcache.files.known_files import KnownFiles
 from gossipcache.files.stat_cache import StatCache
 from gossipcache.files.stat_cache_files import StatCacheFile
 from gossipcache.home.directory import Home
 from gossipcache.requests import ExportRequest
 from gossipcache.system.disk import OsDisk
-from gossipcache.system.filesystem import decode_path, list_top_names
+from gossipcache.system.filesystem import decode_path, list_parent_paths, list_top_names
 
 
 class OutputStatCache:
@@ -26,6 +27,7 @@ class OutputStatCache:
         self._name = os.fsencode(request.path.name)
         self._file = StatCacheFile(home, "export", request.path)
         self._saved = self._file.load()
+        self._guard = DeleteGuard(request, self._saved)
         trusted = StatCache() if request.checksum else self._saved
         self.known = KnownFiles(trusted, time.time_ns, time.sleep)
 
@@ -37,7 +39,14 @@ class OutputStatCache:
     def record_export(self, other_paths: Iterable[bytes] = ()) -> None:
         """Note that the directory holds the exported name; see `delete_guard`."""
         top_names = list_top_names([*self.known.paths, *other_paths])
-        self._saved = replace(self._saved, cid=self._request.task.cid, top_names=top_names)
+        parents = list_parent_paths(self.known.paths)
+        foreign_paths = self._guard.iter_foreign_paths(set(top_names), set(parents))
+        self._saved = replace(
+            self._saved,
+            cid=self._request.task.cid,
+            top_names=top_names,
+            foreign_paths=tuple(sorted(set(foreign_paths))),
+        )
 
     def record_scratch_removal(self) -> None:
         """Accept the new ctime of a single file, which was a hard link to the scratch file."""

@@ -51,7 +51,7 @@ from gossipcache.requests import (
 from gossipcache.schedule.client import SchedulerClient
 from gossipcache.system.chunks import write_sparse
 from gossipcache.system.env import Env
-from gossipcache.system.filesystem import DiskFile, decode_path, list_top_names
+from gossipcache.system.filesystem import DiskFile, decode_path, list_parent_paths, list_top_names
 from gossipcache.transfer.download.dedup import LocalDedup
 from gossipcache.transfer.download.manager import DOWNLOAD_LINGER_S
 from gossipcache.transfer.merkle import DigestTree
@@ -140,6 +140,7 @@ class UpdateServer:
             listing=encoded,
             blob_offsets=blob_offsets,
             top_names=list_top_names(entry.path for entry in reader.entries),
+            parent_paths=list_parent_paths(entry.path for entry in reader.entries),
             is_whole=not (reader.path or request.path_filter.has_patterns),
             selected_fraction=result.content_size / total_bytes if total_bytes else 1.0,
             required_digest=digest,
