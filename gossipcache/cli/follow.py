@@ -20,8 +20,9 @@ from gossipcache.cli.options import (
     request_options,
     task_argument,
 )
+from gossipcache.cli.output_paths import check_output_path
 from gossipcache.client.api import ControlClient
-from gossipcache.client.export.command import build_export_request, export
+from gossipcache.client.export.command import build_export_request, check_spares_home, export
 from gossipcache.client.export.destination import check_destination, is_stdout
 from gossipcache.errors import (
     Conflict,
@@ -71,6 +72,7 @@ def follow_command(
     A failed download is retried, also across a restart of the node. The command exits if PATH
     cannot be written, but not if CMD fails.
     """
+    check_output_path(options, task.cid, target or "")
     request = _build_request(task, target, **flags)
     client = options.connect()
     warn_if_task_missing(options, client, task)
@@ -126,7 +128,9 @@ def _build_request(
     request = build_export_request(
         task, target, overwrite=True, delete=delete, force=force, remove_first=remove_first
     )
-    check_destination(str(request.path), overwrite=True)  # The first version may be hours away.
+    # The first version may be hours away.
+    check_spares_home(request)
+    check_destination(str(request.path), overwrite=True)
     return request
 
 

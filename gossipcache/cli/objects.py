@@ -41,6 +41,7 @@ from gossipcache.cli.output import (
     print_error,
     print_stderr,
 )
+from gossipcache.cli.output_paths import check_output_path
 from gossipcache.client.api import ControlClient
 from gossipcache.client.export.command import build_export_request, export
 from gossipcache.client.export.destination import is_stdout
@@ -202,6 +203,7 @@ def export_command(
     if hosts:
         _export_to_hosts(options, task, target, hosts, flags)
         return
+    check_output_path(options, task.cid, target)
     request = build_export_request(task, target, **flags)
     client = options.connect()
     start_debug_log_if_requested()
@@ -221,6 +223,7 @@ def _export_to_hosts(
     from gossipcache.client.remote_export.command import RemoteExport
 
     client, names = options.connect(), list_hosts(hosts, None)
+    check_output_path(options, task.cid, target, hosts=names)
     remote = RemoteExport(client, task, target, names, may_start_node=options.autostart, **flags)
     with show_hosts(options, "this machine", dry_run=flags["dry_run"]) as table:
         remote.run(table.update, table.set_summary, options.warn)

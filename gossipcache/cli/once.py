@@ -19,6 +19,7 @@ from gossipcache.cli.options import (
     request_options,
 )
 from gossipcache.cli.output import format_task_name
+from gossipcache.cli.output_paths import check_output_path
 from gossipcache.client.export.command import build_export_request, export
 from gossipcache.client.export.destination import (
     check_destination,
@@ -72,6 +73,7 @@ def once_command(
     """
     if not target:
         raise click.UsageError("invalid output path: ''")
+    check_output_path(options, cid, target, command=command)
     request = build_export_request(
         TaskQuery(cid, tag), target, overwrite=overwrite, timeout_s=timeout_s
     )

@@ -110,3 +110,73 @@ def test_delete_compares_names_when_directory_is_on_other_node(
         peer.cache.export("model", data, delete=True)
     (data / "config.json").touch()
     assert peer.cache.export("model", data, delete=True).deleted == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("options", "names", "code"),
+    [
+        ("", ["thesis/chapter"], 2),
+        ("", ["sub/patients/list"], 2),
+        ("", [".git/HEAD"], 2),
+        ("--exclude thesis", ["thesis/chapter"], 0),
+        ("", ["shard-1-of-2", "sub/old", ".cache/huggingface/lock", "unused/"], 0),
+    ],
+)
+def test_delete_refuses_directories_that_no_export_has_written(
+    run: RunCli, data: Path, options: str, names: list[str], code: int
+) -> None:
+    fill(data, "config.json", *names)
+    assert run("export", "model", str(data), "--delete", *options.split()).code == code
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("names", [["notes/old"], ["config.json", "thesis/chapter"]])
+def test_export_vouches_only_for_what_comes_later(
+    daemon: EmbeddedDaemon, tmp_path: Path, names: list[str]
+) -> None:
+    output = fill(tmp_path / "output", *names)
+    publish(daemon, "config.json", "dropped/weights")
+    for _ in range(2):
+        daemon.cache.export("model", output, overwrite=True)
+    (output / "logs").mkdir()
+    (output / "logs/today").touch()
+    publish(daemon, "config.json")
+    with pytest.raises(UsageError):
+        daemon.cache.export("model", output, delete=True)
+    daemon.cache.export("model", output, delete=True, exclude=["notes", "thesis"])
+    assert set(os.listdir(output)) == {"config.json", names[-1].partition("/")[0]}
+    with pytest.raises(UsageError):
+        daemon.cache.export("model", output, delete=True)
+
+
+@pytest.mark.parametrize("command", ["export model", "export model -n", "follow unpublished"])
+def test_delete_refuses_home(
+    run: RunCli, data: Path, monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    monkeypatch.setenv("HOME", str(fill(data, "config.json", ".bashrc")))
+    assert run(*command.split(), str(data), "--delete").code == UsageError.exit_code
+    assert (data / ".bashrc").exists()
+    assert run("export", "model", str(data), "--delete", "--force").code == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("names", "code"), [(["onnx/model"], 0), ([".git/HEAD"], 2), (["x/1", "y/1", "z/1"], 2)]
+)
+def test_delete_drops_few_directories_when_many_files_are_common(
+    run: RunCli, daemon: EmbeddedDaemon, tmp_path: Path, names: list[str], code: int
+) -> None:
+    publish(daemon, "a", "b", "c")
+    output = fill(tmp_path / "output", "a", "b", "c", *names)
+    assert run("export", "model", str(output), "--delete").code == code
+
+
+@pytest.mark.slow
+def test_export_does_not_vouch_for_another_name(daemon: EmbeddedDaemon, tmp_path: Path) -> None:
+    output = fill(tmp_path / "output", "thesis/chapter")
+    for cid in ("old", "new"):
+        publish(daemon, "a", "b", "c", cid=cid)
+    daemon.cache.export("old", output)
+    with pytest.raises(UsageError):
+        daemon.cache.export("new", output, delete=True)

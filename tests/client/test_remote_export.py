@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from gossipcache import AsyncCache, Progress
+from gossipcache import AsyncCache, Cache, Progress
 from gossipcache.errors import Conflict, PartialFailure, UnsupportedVersion, UsageError
 from gossipcache.home.config_file import update_config
 from gossipcache.model.hints import COMMAND_PATTERN
@@ -95,3 +95,29 @@ async def test_library_exports_on_the_other_member_although_the_login_is_reset(l
     assert [(status.host, status.added) for status in result.hosts] == [("a", 1)]
     assert describe(lab.root / "a/copy") == describe(lab.root / "model")
     assert not resets
+
+
+def test_machine_is_no_path_and_hint_has_the_meant_command(lab: Lab) -> None:
+    lab.add("a", "b")
+    source = create_files(lab.root / "model", 2, 10)
+    lab.run("here", "import", "-t", "v 1", str(source))
+    options = "-t", "v 1", "--include", "00", "--timeout", "1m", "--overwrite"
+    for arguments, outputs in [
+        (["--hosts", "a", "b"], ["a/model", "b/model"]),
+        (["-Ob:data/"], ["b/data/model"]),
+        (["here:copy"], ["here/copy"]),
+    ]:
+        result = lab.run("here", "--json", "export", "model", *arguments, *options)
+        assert result.returncode == UsageError.exit_code
+        follow_hint(lab, json.loads(result.stderr.splitlines()[-1]))
+        for output in outputs:
+            assert os.listdir(lab.root / output) == ["00"]
+
+    for arguments in (["follow", "model", "me@a:"], ["once", "-i", "x", "-O", "a:x", "true"]):
+        assert lab.run("here", *arguments).returncode == UsageError.exit_code
+    with Cache(lab.homes["here"].path) as cache:
+        with pytest.raises(UsageError):
+            cache.export("model", "b", "v 1", hosts="a")
+        for path in ("./b", "./b:x", "stranger:x"):
+            cache.export("model", path, "v 1", hosts="a")
+            assert describe(lab.root / "a" / path) == describe(source)

@@ -262,7 +262,7 @@ class RemoteExport:
 
 
 def _select_hosts(client: ControlClient, patterns: Iterable[str]) -> list[str]:
-    hosts = expand_hosts([patterns] if isinstance(patterns, str) else patterns)
+    hosts = expand_hosts(patterns)
     if ALL_HOSTS in hosts:
         hosts.remove(ALL_HOSTS)
         member_ids = {member.id for member in client.send(MembersRequest()).members}

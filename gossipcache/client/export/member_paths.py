@@ -1,0 +1,78 @@
+"""Refuse an output path that is meant for a machine, as in `gpu3:data` or `--hosts gpu2 gpu3`.
+
+Pass the text as the user wrote it. `pathlib` drops the `./` that marks it as a path.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from gossipcache.client.api import ControlClient
+from gossipcache.errors import UsageError
+from gossipcache.requests import MembersRequest, StatusRequest
+
+
+def check_not_member(
+    connect: Callable[[], ControlClient],
+    target: str,
+    hosts: Sequence[str],
+    suggest: Callable[[str, Sequence[str]], str],
+) -> None:
+    """Raise `UsageError` if `target` starts with `MEMBER:`, or is a member that follows `hosts`.
+
+    `suggest` takes the path and the hosts that were meant, and returns the advice.
+    """
+    if not hosts and ":" not in target.partition("/")[0]:
+        return
+    from gossipcache.ssh.destinations import (
+        Destination,
+        expand_hosts,
+        parse_remote_path,
+        split_host_list,
+    )
+
+    remote = parse_remote_path(target) or Destination(target, "")
+    named: list[str] = []
+    with suppress(UsageError):  # Most paths are not valid as a host.
+        named = expand_hosts(split_host_list(remote.host))
+    if not named:
+        return
+    client = connect()
+    logins = {_get_machine(host): host for host in hosts} | _map_logins(client)
+    if logins.keys().isdisjoint(map(_get_machine, named)):
+        return
+    path = remote.directory or "./"
+    if not hosts and named == [client.send(StatusRequest()).name]:
+        # A machine can rarely log in to itself.
+        advice = suggest(os.path.join(os.path.expanduser("~"), os.path.expanduser(path)), [])
+    else:
+        meant = (host if "@" in host else logins.get(host.lower(), host) for host in named)
+        advice = suggest(path, list(dict.fromkeys([*hosts, *meant])))
+    raise UsageError(
+        f"cannot write to {target}: {remote.host} is a machine",
+        f"{advice}, or write {shlex.quote('./' + target)} if you mean a path",
+    )
+
+
+def _map_logins(client: ControlClient) -> dict[str, str]:
+    """Return the host that ssh takes, for each name, address and alias of a member."""
+    from gossipcache.ssh.known_hosts import read_known_hosts
+
+    known = read_known_hosts(client.home)
+    aliases = {host.node_id_hex: alias for alias, host in known.items()}
+    logins = {}
+    for member in client.send(MembersRequest()).members:
+        for name in (member.name, member.address.rpartition(":")[0].strip("[]")):
+            logins[name.lower()] = aliases.get(member.id, name)
+    return logins | {_get_machine(alias): alias for alias in known}
+
+
+def _get_machine(host: str) -> str:
+    """Return `host` without its user and port."""
+    from gossipcache.ssh.destinations import split_port
+
+    login, _ = split_port(host)
+    return login.rpartition("@")[2].lower()
