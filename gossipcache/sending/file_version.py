@@ -52,7 +52,8 @@ class FileVersion:
         error: Why it is unreadable, if it has not changed.
         is_touched: Whether its stamp alone does not vouch for its content.
         may_have_writer: Whether it has been open for writing, for all that we could see.
-        has_grown: Whether it has turned out to be only the start of what a program is writing.
+        has_grown: Whether we have seen it larger, with the same start.
+        is_rewritten: Whether a writer that had it open has changed it since we copied it.
     """
 
     __slots__ = (
@@ -62,6 +63,7 @@ class FileVersion:
         "error",
         "has_grown",
         "is_lost",
+        "is_rewritten",
         "is_touched",
         "may_have_writer",
         "path",
@@ -73,7 +75,8 @@ class FileVersion:
         self.stamp = stamp
         self.digest: bytes | None = None
         self.error: OSError | None = None
-        self.is_lost = self.is_touched = self.may_have_writer = self.has_grown = False
+        self.is_lost = self.is_touched = self.has_grown = False
+        self.may_have_writer = self.is_rewritten = False
         self._held: OsFile | None = None
         self._content: bytes | None = None
 
@@ -187,12 +190,12 @@ class FileVersion:
         self.read(0, 0)
 
     def look_for_growth(self, check_cancelled: Callable[[], None]) -> None:
-        """Set `has_grown` if a program has gone on writing since we read the file.
+        """Set `has_grown` or `is_rewritten` if a program has gone on writing since our read.
 
         A rewrite takes nothing from a version that its writer had closed. But if it was still open,
         we may have caught the writer halfway.
         """
-        if self.has_grown or self.digest is None:
+        if self.has_grown or self.is_rewritten or self.digest is None:
             return
         with suppress(OSError, IntegrityError):
             found = self.stat()
@@ -203,7 +206,10 @@ class FileVersion:
             with closing(self._open()) as file:
                 size = min(found.size, self.stamp.size)
                 has_same_start = hash_range(file, 0, size, check_cancelled) == self.digest
-            self.has_grown = is_longer if has_same_start else may_be_halfway
+            if has_same_start:
+                self.has_grown = is_longer
+            else:
+                self.is_rewritten = may_be_halfway
 
     def compute_digest(self, check_cancelled: Callable[[], None]) -> bytes | None:
         """Hash the scanned length, or return None if the version is lost."""

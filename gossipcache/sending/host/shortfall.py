@@ -4,7 +4,8 @@ A mirror must never trade a whole checkpoint for a broken one. So:
 
 1. The start of a growing file replaces only a copy that it extends. A log passes this test, but a
    checkpoint that is being written over its predecessor does not. Its writer may be pausing, so a
-   file also counts as growing if it is open for writing, and shorter than our copy.
+   file also counts as growing if it is open for writing, and shorter than our copy. One that is
+   changed in place, like a database, counts as growing too, but replaces any copy up to its size.
 2. A symlink is not turned towards something that has not arrived whole.
 3. Nothing is deleted if a path has vanished, or if one that is new to us has not arrived whole.
    Either may be the successor of what would go. A busy file of which we keep an older copy is not.
@@ -15,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Set
 from contextlib import closing, suppress
+from itertools import filterfalse
 from pathlib import Path
 from posixpath import dirname, join, normpath
 
@@ -45,6 +47,7 @@ class ShortfallTracker:
         self._vanished: set[bytes] = set()
         self._unreadable: set[bytes] = set()
         self._dangling: set[bytes] = set()
+        self._rewritten: set[bytes] = set()
         self._spared: set[int] = set()
         self._refused: set[bytes] = set()
         self._undeleted_count = 0
@@ -57,7 +60,9 @@ class ShortfallTracker:
         self._dangling.update(shortfall.dangling)
         self._vanished.update(shortfall.vanished)
         self._changed.update({*shortfall.changed, *shortfall.vanished} - self._unreadable)
-        planned = set(shortfall.growing).intersection((*self._plan.kept, *self._plan.needed))
+        planned = {*shortfall.growing, *shortfall.rewritten}
+        planned.intersection_update((*self._plan.kept, *self._plan.needed))
+        self._rewritten |= self._get_paths(filterfalse(self._is_cut_short, shortfall.rewritten))
         planned.update(
             filter(self._is_cut_short, set(shortfall.unfinished) & set(self._plan.needed))
         )
@@ -90,7 +95,7 @@ class ShortfallTracker:
         if not self.growing:
             return
         received = self.growing & self._get_paths(self._plan.needed)
-        replacing = received - self._find_new(received)
+        replacing = received - self._find_new(received) - self._rewritten
         differing = {path for path in replacing if not self._is_extended(path)}
         self._refuse(differing)
         self.add(Shortfall(changed=tuple(differing)))

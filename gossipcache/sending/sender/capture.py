@@ -24,7 +24,7 @@ MAX_HASHED_BYTES = 256 * 2**20
 """Hashing this much takes less time than a login. A file that is being written has no limit."""
 MAX_WRITER_PAUSE_S = 1.0
 """How long after its last change we expect that a file may change again."""
-MAX_LOG_PAUSE_S = 60.0
+MAX_LOG_PAUSE_S = 3600.0
 """The same for a log that is opened anew for each line."""
 
 

@@ -137,8 +137,8 @@ class LoginGuard:
         # A host keeps each parent of such a path, which takes the square of its depth.
         if sum(len(path) * path.count(b"/") for path in paths) > MAX_PARENT_BYTES:
             raise ProtocolError("invalid message: its failed paths are nested too deeply")
-        _check_subset(shortfall.growing, self._files)
-        _check_subset(shortfall.unfinished, self._files)
+        for positions in (shortfall.growing, shortfall.unfinished, shortfall.rewritten):
+            _check_subset(positions, self._files)
 
     def _check_setup(self, message: messages.Start | messages.Join) -> None:
         del self._expected_setup[0]

@@ -55,7 +55,10 @@ class SourceTree:
             for match in matches:
                 self._add_path(match, is_named=match == path)
         has_gaps = self.scanned.unreadable or self.scanned.vanished
-        if not (self._has_match or has_gaps):
+        if self._has_match or has_gaps:
+            return
+        # The patterns are not to blame if they had nothing to choose from.
+        if not self._paths or not all(map(_is_empty, paths)):
             raise make_no_match_error(format_truncated_list(paths, MAX_NAMES_IN_MESSAGE))
 
     def list_warnings(self) -> list[str]:
@@ -223,6 +226,12 @@ def _check_named_path(path: str, stat: FileStat | None) -> None:
         )
     if stat.kind == "other" or not os.path.basename(os.path.abspath(path)):
         raise UsageError(f"cannot send {path}: it is not a file or a named directory")
+
+
+def _is_empty(directory: str) -> bool:
+    with suppress(OSError):
+        return set(os.listdir(directory)) <= {"lost+found"}
+    return False
 
 
 def _list_outer_directories(tree: ScannedTree, root: PurePath) -> set[Path]:

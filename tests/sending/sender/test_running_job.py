@@ -256,6 +256,19 @@ def test_database_that_changes_as_it_grows_is_not_cut_to_its_old_length(
     assert codes["run/large.db"] == "source_changed"
 
 
+@pytest.mark.parametrize(("old", "expected"), [("1 row", "2 rows"), ("a whole file",) * 2])
+def test_file_that_is_open_and_rewritten_replaces_only_a_shorter_copy(
+    hosts: FakeHosts, run: Path, mirror: Path, old: str, expected: str
+) -> None:
+    (mirror / "study.db").write_text(old)
+    with (run / "study.db").open("wb", buffering=0) as file:
+        file.write(b"2 rows")
+        progress = once_in_state("comparing", lambda: os.pwrite(file.fileno(), b"3", 0))
+        _, codes = mirror_in_part(hosts, progress=progress)
+    assert codes.keys() == {"run/study.db"}
+    assert (mirror / "study.db").read_text() == expected
+
+
 @pytest.mark.usefixtures("route")
 def test_file_is_not_torn_by_writes_through_mmap(hosts: FakeHosts, mirror: Path) -> None:
     path = create_files(hosts.b / "run", 1, 24 * MIB) / "00"
@@ -330,6 +343,12 @@ def test_empty_source_does_not_empty_its_mirror(
     assert sorted(os.listdir(only_copy)) == ["00", "01"]
     shutil.rmtree(only_copy)  # As the hint says.
     send(sources, str(hosts.a), rsh=hosts.rsh, delete=True)
+
+
+def test_empty_source_is_not_blamed_on_the_patterns(hosts: FakeHosts, mirror: Path) -> None:
+    (hosts.b / "run").mkdir()
+    _, codes = mirror_in_part(hosts, exclude="*.log")
+    assert codes.keys() == {"run"}
 
 
 def test_source_that_loses_its_files_in_a_reboot_does_not_prune_the_mirror(
