@@ -88,17 +88,18 @@ def read_files(root: Path) -> dict[str, bytes]:
     return {os.fspath(path.relative_to(root)): path.read_bytes() for path in files}
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(("seed", "captured_count"), [(1, 0), (2, 3), (3, 100)])
 def test_mirror_has_only_real_files_and_keeps_a_checkpoint(
-    hosts: FakeHosts, monkeypatch: pytest.MonkeyPatch, seed: int
+    hosts: FakeHosts, monkeypatch: pytest.MonkeyPatch, seed: int, captured_count: int
 ) -> None:
+    monkeypatch.setattr("gossipcache.sending.sender.capture.MAX_RECENT_FILES", captured_count)
     job, mirror, timing = Job(hosts.b / "run", seed), hosts.a / "run", random.Random(seed)
     job.advance(12)
     send(job.root, "a:", rsh=hosts.rsh)
 
     def interleave(function: Callable[..., Any]) -> Callable[..., Any]:
         def advance_and_call(*args: Any) -> Any:
-            job.advance(timing.choices([0, 1, 6], weights=[20, 4, 1])[0])
+            job.advance(timing.choices([0, 1, 12], weights=[20, 4, 1])[0])
             return function(*args)
 
         return advance_and_call
@@ -108,6 +109,7 @@ def test_mirror_has_only_real_files_and_keeps_a_checkpoint(
         for name in ("hold", "capture", "read"):
             patch.setattr(FileVersion, name, interleave(getattr(FileVersion, name)))
         for _ in range(RUN_COUNT):
+            job.advance(timing.randrange(24))
             with suppress(PartialFailure):
                 send(job.root, "a:", rsh=hosts.rsh, delete=True)
             files = read_files(mirror)
