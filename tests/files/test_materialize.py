@@ -6,7 +6,7 @@ import dataclasses
 import io
 import os
 import tarfile
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from itertools import combinations
 from pathlib import Path, PurePath
 from typing import Any
@@ -434,6 +434,28 @@ def test_concurrent_exports_can_create_same_directory(
     assert snapshot_tree(target) == snapshot_tree(tree_path) | {
         "sub/theirs": ("file", b"theirs", False)
     }
+
+
+@pytest.mark.parametrize("is_same", [True, False])
+def test_concurrent_export_is_a_conflict_only_with_other_content(
+    os_harness: StoreHarness, tree_path: Path, is_same: bool
+) -> None:
+    """Machines that share the output's file system cannot take turns."""
+    import_tree(os_harness, tree_path)
+    target = Path(os_harness.root) / "out"
+    theirs = target.with_name("theirs")
+    export_task(os_harness, theirs)
+    if not is_same:
+        script = theirs / "sub/run.sh"
+        script.write_bytes(script.read_bytes().upper())
+
+    def other_export(_done: int) -> None:
+        if theirs.exists():
+            theirs.rename(target)
+
+    with nullcontext() if is_same else pytest.raises(Conflict):
+        export_task(os_harness, target, progress=other_export)
+    assert (snapshot_tree(target) == snapshot_tree(tree_path)) == is_same
 
 
 def test_corrupt_directory_is_not_exported(os_harness: StoreHarness, tree_path: Path) -> None:

@@ -1,0 +1,63 @@
+"""Let the processes of one user take turns if they export the same thing to the same path.
+
+The ranks of a job do. Without turns they would all succeed too, but each would stage a copy of its
+own, and the disk may have room for only one. So the first writes, and the others find the output up
+to date. Whatever keeps us from taking the lock therefore costs only time and space.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+from blake3 import blake3
+from msgspec.structs import replace
+
+from gossipcache.client.api import ControlClient
+from gossipcache.client.export.fetching import shorten_timeout
+from gossipcache.errors import GossipcacheError, Interrupted, TimedOut
+from gossipcache.home.directory import FileLock, find_checkout_root
+from gossipcache.model.results import Progress, ProgressCallback
+from gossipcache.requests import ExportRequest
+
+POLL_INTERVAL_S = 0.5
+
+
+@contextmanager
+def take_turn(
+    client: ControlClient, request: ExportRequest, on_progress: ProgressCallback | None
+) -> Iterator[ExportRequest]:
+    """Wait for equal exports, and yield `request` with the rest of its timeout.
+
+    Raises `TimedOut`, or `Interrupted` if the client is aborted.
+    """
+    identity = os.path.realpath(request.path), request.task.cid, request.path_filter
+    key = blake3(ascii(identity).encode()).hexdigest(16)
+    path = find_checkout_root(client.home) / "stat-cache" / f"lock-{key}"
+    started_at, timeout_s = time.monotonic(), request.timeout_s
+    with ExitStack() as stack:
+        while not (request.dry_run or _try_lock(path, stack)):
+            rival, waited_s = f"another export to {request.path}", time.monotonic() - started_at
+            if client.is_aborted:
+                raise Interrupted(f"cannot wait for {rival}: the request was cancelled")
+            if request.timeout_s and waited_s >= request.timeout_s:
+                raise TimedOut(f"cannot wait for {rival}: it takes over {request.timeout_s:g} s")
+            if on_progress is not None:
+                on_progress(Progress("export", 0, 0, waits_for=rival))
+            timeout_s = shorten_timeout(request.timeout_s, waited_s)
+        yield replace(request, timeout_s=timeout_s)
+
+
+def _try_lock(path: Path, stack: ExitStack) -> bool:
+    """Hold the lock until `stack` closes. Return False if another process has it."""
+    with suppress(GossipcacheError, OSError), ExitStack() as attempt:
+        lock = attempt.enter_context(FileLock(path))
+        # A holder removes the file before it lets go, so we may have locked one without a name.
+        if not (lock.acquire(POLL_INTERVAL_S) and lock.refers_to(path)):
+            return False
+        attempt.callback(path.unlink, missing_ok=True)
+        stack.enter_context(attempt.pop_all())
+    return True

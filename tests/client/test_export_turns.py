@@ -1,0 +1,66 @@
+"""Tests for the ranks of a job, which all export the same content to the same path."""
+
+from __future__ import annotations
+
+import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from gossipcache.client.api import ControlClient
+from gossipcache.client.export.command import build_export_request
+from gossipcache.client.export.turns import take_turn
+from gossipcache.errors import TimedOut
+from gossipcache.model.results import ExportResult, Progress
+from gossipcache.requests import TaskQuery
+from tests.embedded import EmbeddedDaemon
+
+pytestmark = pytest.mark.slow
+
+RANK_COUNT = 4
+WEIGHTS = bytes(range(256)) * 2**13
+
+
+@pytest.mark.parametrize(
+    ("name", "options"),
+    [("model", {}), ("model", {"include": "weights"}), ("model/weights", {}), ("file", {})],
+)
+def test_only_one_rank_writes_and_all_return_with_a_whole_output(
+    daemon: EmbeddedDaemon, tmp_path: Path, name: str, options: dict[str, Any]
+) -> None:
+    (tmp_path / "model").mkdir()
+    (tmp_path / "model/config").write_text("{}")
+    (tmp_path / "model/weights").write_bytes(WEIGHTS)
+    daemon.cache.import_file(tmp_path / "model")
+    daemon.cache.import_bytes(WEIGHTS, "file")
+    cache, output = daemon.add_peer().cache, tmp_path / "output"
+    barrier = threading.Barrier(RANK_COUNT)
+
+    def run_rank(_rank: int) -> ExportResult:
+        barrier.wait()
+        result = cache.export(name, output, **options)
+        assert (output / "weights" if name == "model" else output).read_bytes() == WEIGHTS
+        return result
+
+    with ThreadPoolExecutor(RANK_COUNT) as pool:
+        results = list(pool.map(run_rank, range(RANK_COUNT)))
+    assert sum(result.added > 0 for result in results) == 1
+    assert sorted(name for name in os.listdir(tmp_path) if "gossipcache" in name) == []
+
+
+def test_wait_for_another_export_has_a_reason_and_an_end(
+    daemon: EmbeddedDaemon, tmp_path: Path
+) -> None:
+    daemon.cache.import_bytes(b"content", "file")
+    output = tmp_path / "output"
+    reports: list[Progress] = []
+    with take_turn(
+        ControlClient(daemon.home), build_export_request(TaskQuery("file"), str(output)), None
+    ):
+        with pytest.raises(TimedOut):
+            daemon.cache.export("file", output, timeout_s=0.9, progress=reports.append)
+        daemon.cache.export("file", tmp_path / "other")
+    assert str(output) in reports[0].waits_for
