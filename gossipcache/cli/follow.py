@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import time
 from contextlib import suppress
@@ -37,6 +38,9 @@ from gossipcache.model.units import format_utc
 from gossipcache.requests import ExportRequest, StatRequest, TaskQuery
 
 INITIAL_BACKOFF_S, MAX_BACKOFF_S = 1.0, 30.0
+SLOW_COMMAND_S = 10
+"""The time until the first warning about CMD. The next ones come at twice the time each."""
+TERMINATION_GRACE_S = 2
 
 
 @click.command(
@@ -70,7 +74,8 @@ def follow_command(
     stays as it is.
 
     A failed download is retried, also across a restart of the node. The command exits if PATH
-    cannot be written, but not if CMD fails.
+    cannot be written, but not if CMD fails. Updates wait for CMD, with a warning if it takes long.
+    Stopping this command also stops CMD and its children.
     """
     check_output_path(options, task.cid, target or "")
     request = _build_request(task, target, **flags)
@@ -144,7 +149,7 @@ def _try_export(
     except (Conflict, NotPermitted, PartialFailure, UsageError):
         raise  # Only the user can fix the output.
     except GossipcacheError as error:
-        options.warn(f"cannot export version {version.version} yet: {error.message}")
+        options.warn(f"cannot export version {version.version} yet: {error.message}", error.hint)
         return None
     for warning in result.warnings:
         options.warn(warning)
@@ -158,9 +163,34 @@ def _run_command(
 ) -> None:
     variables = {"NAME": task.cid, "TAG": task.tag}
     variables |= {"VERSION": str(content.version), "DIGEST": content.digest}
-    process = subprocess.run(["/bin/sh", "-c", command], env=os.environ | variables, check=False)
+    # A process group lets us signal the children too. Without a session of its own, that group
+    # would be suspended as soon as it read from the terminal.
+    process = subprocess.Popen(
+        command, shell=True, env=os.environ | variables, start_new_session=True
+    )
+    started, limit_s = time.monotonic(), SLOW_COMMAND_S
+    try:
+        while process.poll() is None:
+            try:
+                process.wait(started + limit_s - time.monotonic())
+            except subprocess.TimeoutExpired:
+                options.notify(f"warning: {command!r} has run for {limit_s} s; updates wait for it")
+                limit_s *= 2
+    except KeyboardInterrupt:  # `__main__` raises this for SIGTERM and SIGHUP too.
+        _stop_process_group(process.pid)
+        raise
     if process.returncode:
         options.notify(f"warning: --exec command exited with status {process.returncode}")
+
+
+def _stop_process_group(group_id: int) -> None:
+    with suppress(OSError):  # It has ended, or belongs to root after `sudo`.
+        try:
+            os.killpg(group_id, signal.SIGTERM)
+            # The shell may exit before its children have cleaned up, so we do not wait for it.
+            time.sleep(TERMINATION_GRACE_S)
+        finally:
+            os.killpg(group_id, signal.SIGKILL)
 
 
 def _format_version(version: EntryVersion) -> str:
