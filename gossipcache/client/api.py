@@ -85,6 +85,13 @@ RECONNECT_DELAY_S = 0.5
 COPY_BUFFER_BYTES = 1024 * 1024
 MAX_SEND_ATTEMPTS = 10
 """The maximum number of attempts when the node closes connections without reading the request."""
+_UNKNOWN_REQUEST_MESSAGES = (
+    "unknown parameter",
+    "invalid parameter: object missing",
+    "no such path",
+    "method not allowed",
+)
+"""How a node refuses a request that it does not declare. Older builds have no code for that."""
 
 
 class ControlClient:
@@ -327,7 +334,7 @@ class ControlClient:
                 try:
                     outcome = _decode_result(type(entries[line.entry][0]), line.get_result())
                 except GossipcacheError as error:
-                    outcome = error
+                    outcome = _explain_refusal(error)
                 yield line.entry, outcome, b"".join(response.iter_bytes(line.bytes or 0))
                 line = response.read_line()
             line.get_result()
@@ -394,9 +401,12 @@ class ControlClient:
         parameters = self._to_parameters(request)
         if "{name}" in path:
             path = path.format(name=quote(parameters.pop("name"), safe=""))
-        if method in ("POST", "PUT") and "Content-Type" not in headers:
-            return self._send_http(method, path, None, parameters, **options)
-        return self._send_http(method, path, parameters, content, headers, **options)
+        try:
+            if method in ("POST", "PUT") and "Content-Type" not in headers:
+                return self._send_http(method, path, None, parameters, **options)
+            return self._send_http(method, path, parameters, content, headers, **options)
+        except GossipcacheError as error:
+            raise _explain_refusal(error) from error.__cause__
 
     def _send_http(
         self,
@@ -714,14 +724,25 @@ def _parse_line(text: bytes) -> _Line:
     try:
         return msgspec.convert(_parse_json_object(text), _Line)
     except msgspec.ValidationError as error:
-        raise NodeUnreachable(f"invalid response on the control socket: {error}") from error
+        raise make_other_build_error(error) from error
 
 
 def _decode_result(request_type: type[Request[R]], response: Fields) -> R:
     try:
         return request_type.decode_result(response)
     except msgspec.ValidationError as error:
-        raise UnsupportedVersion(
-            f"cannot read the node's response: it runs another version of gossipcache ({error})",
-            "run 'gossipcache node restart'",
-        ) from error
+        raise make_other_build_error(error) from error
+
+
+def _explain_refusal(error: GossipcacheError) -> GossipcacheError:
+    """Name the cause if the node does not know a `Request`, as one of our build would."""
+    if error.message.startswith(_UNKNOWN_REQUEST_MESSAGES):
+        return make_other_build_error(error.message)
+    return error
+
+
+def make_other_build_error(symptom: object) -> UnsupportedVersion:
+    return UnsupportedVersion(
+        f"cannot use the node: it runs another build of gossipcache ({symptom})",
+        "run 'gossipcache node restart'",
+    )
