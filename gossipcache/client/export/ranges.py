@@ -17,7 +17,7 @@ import msgspec
 from blake3 import blake3
 from msgspec.structs import replace
 
-from gossipcache.client.api import ControlClient
+from gossipcache.client.api import ControlClient, make_other_build_error
 from gossipcache.client.export.fetching import shorten_timeout
 from gossipcache.client.export.output_leaves import SelectedFile
 from gossipcache.client.export.plan import SPACE_MARGIN_BYTES
@@ -80,7 +80,10 @@ class RangeFetcher:
         )
         with closing(open_memory_file()) as file:
             self._client.send(query, self._on_progress, fds=[file.fileno()])
-            outline = msgspec.msgpack.decode(file.read_at(0, file.size()), type=Outline)
+            try:
+                outline = msgspec.msgpack.decode(file.read_at(0, file.size()), type=Outline)
+            except msgspec.DecodeError as error:
+                raise make_other_build_error(error) from error
         self.add_sources(outline.result.sources)
         return replace(outline, result=replace(outline.result, sources=()))
 

@@ -1,0 +1,56 @@
+"""Tests for requests to a node of another build."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import msgspec
+import pytest
+
+from gossipcache.errors import InternalError, UnsupportedVersion
+from gossipcache.requests import Request, StatRequest
+from tests.cli.conftest import RunCli
+from tests.embedded import EmbeddedDaemon
+
+
+@pytest.mark.parametrize(
+    ("attribute", "value"),
+    [
+        ("to_parameters", lambda request: Request.to_parameters(request) | {"new": 1}),
+        ("route", "GET /v1/entries/{name}/new"),
+        ("route", "PATCH /v1/entries/{name}"),
+        ("route", "POST /v1/entries/{name}/copy"),  # This requires another parameter.
+        ("decode_result", lambda response: msgspec.convert(response, int)),
+    ],
+)
+def test_command_names_other_build_when_request_differs(
+    run: RunCli, daemon: EmbeddedDaemon, monkeypatch: pytest.MonkeyPatch, attribute: str, value: Any
+) -> None:
+    daemon.put("model", b"content")
+    monkeypatch.setattr(StatRequest, attribute, value)
+    error = run("--json", "stat", "model").error
+    assert error["code"] == UnsupportedVersion.code
+    assert "node restart" in error["hint"]
+
+
+def test_library_names_other_build_when_outline_differs(
+    daemon: EmbeddedDaemon, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    (tmp_path / "model").mkdir()
+    (tmp_path / "model/weights").write_text("content")
+    daemon.cache.import_file(tmp_path / "model")
+    monkeypatch.setattr("gossipcache.client.export.ranges.Outline", int)
+    with pytest.raises(UnsupportedVersion):
+        daemon.cache.export("model", tmp_path / "output", include="weights")
+
+
+@pytest.mark.parametrize("is_outdated", [False, True])
+def test_unexpected_exception_is_a_bug_only_when_builds_match(
+    run: RunCli, daemon: EmbeddedDaemon, monkeypatch: pytest.MonkeyPatch, is_outdated: bool
+) -> None:
+    monkeypatch.setattr(StatRequest, "to_parameters", Mock(side_effect=AssertionError))
+    monkeypatch.setattr("gossipcache.admin.lifecycle.is_outdated", lambda _home: is_outdated)
+    expected = UnsupportedVersion if is_outdated else InternalError
+    assert run("--json", "stat", "model").error["code"] == expected.code
