@@ -24,6 +24,7 @@ from tests.e2e.cluster import (
     throttle_uploads,
     wait_until,
 )
+from tests.embedded import EmbeddedDaemon
 
 pytestmark = pytest.mark.slow
 
@@ -189,3 +190,24 @@ def test_pins_skip_intermediate_versions(tmp_path: Path) -> None:
         wait_until(lambda: all(map(has_newest, caches)), "all have the newest")
         for node in followers:
             assert node.metric("received_bytes_piece") < 3 * LARGE_FILE_BYTES
+
+
+@pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
+def test_follow_warns_about_slow_command_and_ends_its_children(
+    daemon: EmbeddedDaemon, signum: int
+) -> None:
+    daemon.put("model", b"content")
+    script = "from gossipcache import __main__; import gossipcache.cli.follow as follow; "
+    script += "follow.SLOW_COMMAND_S = follow.TERMINATION_GRACE_S = 0.05; exit(__main__.main())"
+    hook = "trap '' TERM INT HUP; sleep 60 & echo started; wait"
+    command = [sys.executable, "-c", script, "--home", str(daemon.home.path), "follow", "model"]
+    pipe = subprocess.PIPE
+    with subprocess.Popen([*command, "--exec", hook], stdout=pipe, stderr=pipe, text=True) as child:
+        assert child.stdout is not None
+        assert child.stderr is not None
+        assert "started\n" in child.stdout
+        warnings = [child.stderr.readline() for _ in range(2)]
+        child.send_signal(signum)
+        child.communicate(timeout=20)  # The pipes stay open while `sleep` lives.
+    assert child.returncode == 130
+    assert all(hook in warning for warning in warnings)
