@@ -46,6 +46,7 @@ from gossipcache.client.api import ControlClient
 from gossipcache.client.export.command import build_export_request, export
 from gossipcache.client.export.destination import is_stdout
 from gossipcache.client.http import PipeChunk
+from gossipcache.client.name_lookup import look_up_name
 from gossipcache.client.sources import ImportSource, check_stdin_not_at_eof, choose_name
 from gossipcache.errors import (
     EntryNotFound,
@@ -147,14 +148,15 @@ def import_command(
 @request_options(StatRequest)
 @no_start_option
 @global_options
-def stat_command(options: GlobalOptions, /, **fields: Any) -> None:
+def stat_command(options: GlobalOptions, /, task: TaskQuery, **fields: Any) -> None:
     """Show a file's details and the nodes that have it.
 
     Checks that the first eight nodes with a copy are reachable. The exit code is 3 if NAME does not
     exist, and 4 if no copy is reachable. --json adds further details, such as the content's hash.
     """
-    request = StatRequest(**fields)
-    info = options.connect().send(request)
+    with look_up_name(options.connect, task) as task:
+        request = StatRequest(task, **fields)
+        info = options.connect().send(request)
     if request.local and not info.local.complete:
         raise EntryNotFound(
             f"{request.task.cid!r} is not fully cached on this node",
@@ -195,20 +197,21 @@ def export_command(
     """Download a file or directory from the cache.
 
     NAME may continue with a path inside a directory. PATH defaults to the last component of NAME.
-    If PATH ends with a slash, the output is saved inside it.
+    If PATH ends with a slash, the output is saved inside it. NAME/ means NAME.
     """
     if target == "":
         raise click.UsageError("invalid output path: ''")
     target = target or "./"
-    if hosts:
-        _export_to_hosts(options, task, target, hosts, flags)
-        return
-    check_output_path(options, task.cid, target)
-    request = build_export_request(task, target, **flags)
-    client = options.connect()
-    start_debug_log_if_requested()
-    with options.create_progress_bar("export", writes_stdout=is_stdout(target)) as bar:
-        result = export(client, request, bar)
+    with look_up_name(options.connect, task) as task:
+        if hosts:
+            _export_to_hosts(options, task, target, hosts, flags)
+            return
+        check_output_path(options, task.cid, target)
+        request = build_export_request(task, target, **flags)
+        client = options.connect()
+        start_debug_log_if_requested()
+        with options.create_progress_bar("export", writes_stdout=is_stdout(target)) as bar:
+            result = export(client, request, bar)
     print_export_result(options, result, target, dry_run=request.dry_run)
 
 
