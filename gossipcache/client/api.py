@@ -284,7 +284,9 @@ class ControlClient:
             yield
         except NoSpace as error:
             if not (request.link or self.uses_system_node):
-                error.hint = f"add `link` to import large files without copying them; {error.hint}"
+                error.hint = (
+                    f"add `link=True` to import large files without copying them; {error.hint}"
+                )
             raise
 
     def import_small(

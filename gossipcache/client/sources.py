@@ -88,7 +88,7 @@ def choose_name(path: PurePath | None, cid: str | None, *, by_digest: bool) -> s
         return cid
     if path is None or not path.name or str(path).startswith(_DESCRIPTOR_PATHS):
         raise UsageError(
-            f"cannot import {path or 'a stream'}: it has no name", "pass `name` or `by_digest`"
+            f"cannot import {path or 'a stream'}: it has no name", "pass `name` or `by_digest=True`"
         )
     return path.name
 

@@ -6,7 +6,6 @@ To add an endpoint, declare its request in `gossipcache.requests`, and list it i
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable, Mapping
 from inspect import isawaitable
 from typing import Any
@@ -83,7 +82,7 @@ class ControlApi:
             action = request_type.action or f"call {request_type.route}"
             raise NotPermitted(
                 f"cannot {action}: the shared socket grants no administration",
-                f"run the command as root with `home` {shlex.quote(str(self._home.path))},"
+                f"run the command as root with `home={str(self._home.path)!r}`,"
                 " on the machine or in the container where the node runs",
             )
         has_json_body = http_request.method in ("POST", "PUT") and not request_type.has_raw_body

@@ -84,7 +84,7 @@ async def running_node(
         requested, granted = ",".join(config.roles), ",".join(credentials.roles)
         raise NotPermitted(
             f"cannot start as {requested}: the cluster admitted this node only as {granted}",
-            f"pass `roles` {granted}, or join again with a token from 'gossipcache cluster invite'",
+            "pass that as `roles`, or join again with a token from 'gossipcache cluster invite'",
         )
     if networked and credentials is None:
         _log.warning(OPEN_PORT_WARNING)

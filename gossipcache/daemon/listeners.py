@@ -225,7 +225,8 @@ def load_tls_context(cert: str | None, key: str | None) -> ssl.SSLContext | None
     if cert is None:
         if key is not None:
             raise UsageError(
-                "cannot use the gateway's key: it has no certificate", "pass `gateway.cert` FILE"
+                "cannot use the gateway's key: it has no certificate",
+                "pass a file as `gateway.cert`",
             )
         return None
     for path in (cert, key or cert):

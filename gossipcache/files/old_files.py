@@ -9,7 +9,7 @@ from gossipcache.files.atomic_write import PathParts, StagedOutput
 from gossipcache.system.filesystem import FileStat
 
 REMOVE_FIRST_HINT = (
-    "free up space, or add `remove_first`, which leaves the output incomplete until the end"
+    "free up space, or add `remove_first=True`, which leaves the output incomplete until the end"
 )
 
 

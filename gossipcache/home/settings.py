@@ -195,7 +195,8 @@ def check_network_settings(settings: Settings, *, in_cluster: bool) -> None:
     if remote and own.is_loopback:
         raise UsageError(
             f"cannot join {remote[0]}: this node's address {own.host} is a loopback address",
-            f"add `listen` with this machine's address, such as `listen` 0.0.0.0:{remote[0].port}",
+            "add `listen` with this machine's address, such as "
+            f"`listen='0.0.0.0:{remote[0].port}'`",
         )
     _check_gateway_settings(settings)
     check_extras(settings)
@@ -214,7 +215,7 @@ def _check_gateway_settings(settings: Settings) -> None:
     if settings["gateway.cert"] is None and not settings["insecure_plaintext"]:
         raise NotPermitted(
             f"cannot serve the gateway on {gateway}: tokens and content would be sent unencrypted",
-            "enable TLS with `gateway.cert` and `gateway.key`, or pass `insecure_plaintext`",
+            "enable TLS with `gateway.cert` and `gateway.key`, or pass `insecure_plaintext=True`",
         )
 
 

@@ -14,7 +14,7 @@ from gossipcache.home.directory import SYSTEM_SOCKET, Home
 
 SYSTEM_UNIT_LINK = Path("/etc/systemd/system/multi-user.target.wants/gossipcache.service")
 """Exists while the system-wide node is enabled, even if it is stopped or has yet to start."""
-_OWN_NODE_HINT = "use `home` ~/gossipcache to run a node of your own"
+_OWN_NODE_HINT = "use `home='~/gossipcache'` to run a node of your own"
 
 
 def has_system_node(home: Home) -> bool:

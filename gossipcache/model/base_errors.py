@@ -13,7 +13,8 @@ class GossipcacheError(Exception):
 
     `message` says what failed and why, and `hint` suggests a next step. `str(error)` includes both.
     Use `message` alone when embedding the error in another message. A hint names an argument or a
-    setting in backticks, as the library spells it. It may also quote a shell command.
+    setting in backticks, as the library spells it, and any value as Python, as in `replace=True`
+    or `tag='v1'`. The command line prints them as flags. A hint may also quote a shell command.
     """
 
     code: ClassVar[str] = "error"

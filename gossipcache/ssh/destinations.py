@@ -81,9 +81,9 @@ def parse_destinations(
             continue
         destinations += (remote._replace(host=host) for host in expand_hosts([remote.host]))
     if hosts and not directories:
-        raise UsageError("cannot send: the hosts need a directory", "add `to` DIR")
+        raise UsageError("cannot send: the hosts need a directory", "add `to='DIR'`")
     if not targets:
-        hint = "add `to` . to fetch it to here" if is_pull else "add `to` HOST:DIR"
+        hint = "add `to='.'` to fetch it to here" if is_pull else "add `to='HOST:DIR'`"
         raise UsageError("cannot send: no destination is named", hint)
     for directory in directories:
         destinations += _place_directory(directory, hosts, is_pull=is_pull)
@@ -94,7 +94,9 @@ def _place_directory(directory: str, hosts: Sequence[str], *, is_pull: bool) -> 
     if is_pull:
         return [Destination(THIS_MACHINE, str(Path(os.path.expanduser(directory)).absolute()))]
     if not hosts:
-        raise UsageError("cannot send: no host is named", "add `hosts` A,B, or use `to` HOST:DIR")
+        raise UsageError(
+            "cannot send: no host is named", "add `hosts=['A', 'B']`, or use `to='HOST:DIR'`"
+        )
     return [Destination(host, directory) for host in expand_hosts(hosts)]
 
 

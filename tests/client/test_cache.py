@@ -170,7 +170,7 @@ def test_get_rejects_non_string_cid(cache: Cache) -> None:
 def test_hints_use_keyword_arguments_instead_of_flags(cache: Cache, tmp_path: Path) -> None:
     cache.import_bytes(b"data", name="x")
     (tmp_path / "out").write_bytes(b"mine")
-    with pytest.raises(Conflict, match="`overwrite`"):
+    with pytest.raises(Conflict, match="`overwrite=True`"):
         cache.export("x", tmp_path / "out")
     with pytest.raises(Conflict, match=f"{tmp_path}/NAME"):
         cache.export("x", tmp_path)
@@ -494,7 +494,7 @@ def test_import_takes_name_from_path_unless_by_digest(cache: Cache, tmp_path: Pa
     assert digest.startswith("sha256:")
     assert [result.get().name for result in cache.import_files([path], by_digest=True)] == [digest]
     assert cache.import_bytes(b"weights", by_digest=True).name == digest
-    with pytest.raises(UsageError, match="`name` or `by_digest`"):
+    with pytest.raises(UsageError, match="`name` or `by_digest=True`"):
         cache.import_bytes(b"weights")
 
 

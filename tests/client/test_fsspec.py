@@ -60,7 +60,7 @@ def test_written_file_can_be_read_back_by_name_and_tag(files: Any, node: LocalNo
         assert file.readlines() == [b"x,y\n", b"1,2\n"]
     assert files.cat_file("tables/a.csv?tag=v1", 4, -3) == b"1"
     assert not files.exists("tables/a.csv"), "the tag is part of the name"
-    with pytest.raises(FileNotFoundError, match="`tag` v1"):
+    with pytest.raises(FileNotFoundError, match="`tag='v1'`"):
         files.open("tables/a.csv")
 
 

@@ -52,6 +52,7 @@ def test_hosts_get_one_version_with_the_options_of_export(lab: Lab) -> None:
     assert [row["path"] for row in rows] == [str(lab.root / host / "out/model") for host in "ab"]
     for host in "ab":
         assert describe(lab.root / host / "out/model") == describe(first)
+    assert not any(row["is_cached"] for row in rows)
 
     export(lab, "out/", "--hosts", "a", exit_code=Conflict.exit_code)
     (lab.root / "b/profile").write_text("exit 255")
@@ -71,6 +72,8 @@ def test_stranger_and_other_build_fail_with_hints_that_work(lab: Lab, hosts: Fak
     assert not lab.homes["b"].is_locked()
     follow_hint(lab, stranger)
     export(lab, "--hosts", "b")
+    assert "cached" in lab.run("here", "export", "model/", "again/", "--hosts", "b").stdout
+    assert (lab.root / "b/again/model").is_dir()
 
     lab.change_build("errors.py", "# Another build.")
     (outdated,) = export(lab, "--hosts", "a", exit_code=UnsupportedVersion.exit_code)

@@ -77,7 +77,7 @@ def test_shared_socket_refuses_admin_routes_even_to_user_of_node(daemon: Embedde
         if kind.required_role == "admin":
             with pytest.raises(NotPermitted) as caught:
                 client.call(*kind.route.format(name="x").split())
-            assert f"`home` {daemon.home.path}" in caught.value.hint
+            assert f"`home='{daemon.home.path}'`" in caught.value.hint
 
 
 @pytest.mark.parametrize("kind", HANDLERS)

@@ -35,7 +35,7 @@ class OutputFile:
         self._output = StagedOutput(harness.disk, target.parent, options, token="1234")
         try:
             self._output.reserve_paths([((target.name,), "file")])
-            self._output.check_overwrite()
+            self._output.check_overwrite("")
             self._file = self._output.create_file((target.name,))
         except BaseException:
             self._output.close()

@@ -85,14 +85,14 @@ class DeleteGuard:
         if not self._is_known and _select_distinctive(self._names).isdisjoint(top_names):
             raise UsageError(
                 f"cannot delete the files in {path}: they seem unrelated to {cid!r}",
-                f"{hint} or add `force` to delete them",
+                f"{hint} or add `force=True` to delete them",
             )
         foreign = self._select_deletable(self.iter_foreign_paths(top_names, parents))
         if foreign:
             raise UsageError(
                 f"cannot delete the files in {path}: no export of {cid!r} has written"
                 f" {format_truncated_list(foreign, MAX_NAMES_IN_MESSAGE)}",
-                f"{hint} keep them with `exclude`, or add `force` to delete them",
+                f"{hint} keep them with `exclude=...`, or add `force=True` to delete them",
             )
 
     def iter_foreign_paths(

@@ -80,7 +80,8 @@ def check_destination(path: str, *, overwrite: bool) -> None:
         )
     if directory != path and os.path.lexists(path) and not overwrite:
         raise Conflict(
-            f"{path} already exists", "add `overwrite` to replace it, or choose a different path"
+            f"{path} already exists",
+            "add `overwrite=True` to replace it, or choose a different path",
         )
     if not os.access(directory, os.W_OK | os.X_OK, effective_ids=True):
         raise NotPermitted(

@@ -71,7 +71,7 @@ def open_output_stream(target: str, *, overwrite: bool) -> int | None:
     if stat.S_ISBLK(mode) and not overwrite:
         raise Conflict(
             f"cannot write to {target}: it is a block device",
-            "add `overwrite` to replace its contents",
+            "add `overwrite=True` to replace its contents",
         )
     return _open_and_verify_type(target, os.O_WRONLY, stat.S_IFMT(mode))
 

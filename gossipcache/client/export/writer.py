@@ -272,7 +272,7 @@ def describe_export(
     warnings = [*result.warnings, *warnings]
     is_update = any(change.action == "updated" for change in changes)
     if request.dry_run and is_update and not request.overwrite:
-        warnings.append("existing files are updated only with `overwrite`")
+        warnings.append("existing files are updated only with `overwrite=True`")
     return ExportResult.from_download(
         replace(result, warnings=tuple(warnings)),
         str(request.path),

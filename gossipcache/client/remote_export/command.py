@@ -251,6 +251,7 @@ class RemoteExport:
                         )
                     case messages.Exported(done, _, network_bytes):
                         self._results.append(answer)
+                        row.update(is_cached=not network_bytes)
                         row.complete(done, network_bytes=network_bytes, wire_bytes=done.wire_bytes)
                         return
                     case _:
@@ -273,6 +274,6 @@ def _select_hosts(client: ControlClient, patterns: Iterable[str]) -> list[str]:
     if not hosts:
         raise UsageError(
             "cannot export to hosts: none is named, or this machine has added none",
-            "name them, as in `hosts` gpu2,gpu3",
+            "name them, as in `hosts=['gpu2', 'gpu3']`",
         )
     return list(dict.fromkeys(hosts))

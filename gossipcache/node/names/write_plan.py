@@ -107,7 +107,7 @@ def check_publishable(
         raise Conflict(
             f"{name} already exists with content {live.manifest.digest}, published by"
             f" {members.get_name(live.publisher)}",
-            "use `replace` to replace it" if isinstance(condition, IfAbsentOrSame) else None,
+            "use `replace=True` to replace it" if isinstance(condition, IfAbsentOrSame) else None,
         ) from None
     if live is None:
         members.check_write_permission(new, None, "create")

@@ -45,7 +45,7 @@ def _make_unreadable_error(report: Report, source_host: str) -> GossipcacheError
         remedy = "remove the links"
     return GossipcacheError(
         f"cannot read {names} on {source_host}: {cause}",
-        f"{remedy} and send again, or leave them out with `exclude`",
+        f"{remedy} and send again, or leave them out with `exclude=...`",
     )
 
 
@@ -60,7 +60,7 @@ def _make_changed_error(names: str) -> SourceChanged:
     return SourceChanged(
         f"cannot send {names}: changed or vanished meanwhile",
         "send again; if a file is always being rewritten, have its program save under another name"
-        " and then rename it, or leave it out with `exclude`",
+        " and then rename it, or leave it out with `exclude=...`",
     )
 
 

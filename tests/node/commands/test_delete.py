@@ -274,7 +274,7 @@ def test_local_delete_succeeds_when_linked_output_was_modified() -> None:
 def test_local_delete_of_last_copy_requires_force() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
-        with pytest.raises(NotPermitted, match="`force`"):
+        with pytest.raises(NotPermitted, match="`force=True`"):
             await world.run_on_node(
                 "n0", lambda node: node.delete(make_delete_request("report", local=True))
             )
@@ -282,7 +282,7 @@ def test_local_delete_of_last_copy_requires_force() -> None:
         await world.run_on_node(
             "n0", lambda node: node.delete(make_delete_request("report", local=True))
         )
-        with pytest.raises(NotPermitted, match="`force`"):
+        with pytest.raises(NotPermitted, match="`force=True`"):
             await world.run_on_node(
                 "n1", lambda node: node.delete(make_delete_request("report", local=True))
             )
@@ -432,7 +432,7 @@ def test_delete_suggests_local_deletion_when_peer_is_read_only() -> None:
         await read_content(world, "n1", "report")
         with pytest.raises(NotPermitted) as refusal:
             await world.delete("n1", "report")
-        assert "`local`" in refusal.value.hint
+        assert "`local=True`" in refusal.value.hint
         await world.delete("n1", "report", local=True)
         await trio.sleep(3)  # Its files are removed in the background.
         assert list_usage(world, "n1") == []

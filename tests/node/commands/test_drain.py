@@ -105,7 +105,7 @@ def test_drained_copy_does_not_count_for_last_copy_check() -> None:
         await world.run_on_node("n0", drain)
         (other,) = [name for name in list_holders(world, "report") if name != "n0"]
         await trio.sleep(60)
-        with pytest.raises(NotPermitted, match="`force`"):
+        with pytest.raises(NotPermitted, match="`force=True`"):
             await world.run_on_node(
                 other, lambda node: node.delete(make_delete_request("report", local=True))
             )

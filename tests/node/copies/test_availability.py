@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 import trio
 
+from gossipcache.cli.output import adapt_to_shell
 from gossipcache.dht.records.reads import (
     Confirmed,
 )
@@ -275,7 +276,7 @@ def test_not_found_hint_shell_quotes_tag() -> None:
         await world.import_content("n0", "model", SIZE, tag="$(reboot)")
         with pytest.raises(EntryNotFound) as caught:
             await world.run_on_node("n1", lambda node: node.stat(query("model")))
-        assert "`tag` '$(reboot)'" in caught.value.hint
+        assert "-t '$(reboot)'" in adapt_to_shell(caught.value.hint, None)
 
     run_in_cluster(test)
 

@@ -72,7 +72,7 @@ def test_remove_first_removes_nothing_unless_asked_and_useful(
     before = describe(old)
     with pytest.raises(NoSpace) as caught:
         send(new, "a:data", rsh=hosts.rsh)
-    assert "`remove_first`" in caught.value.hint
+    assert "`remove_first=True`" in caught.value.hint
     send(new, "a:data", rsh=hosts.rsh, remove_first=True, dry_run=True)
     os.link(old / "00", old.parent / "backup")
     with pytest.raises(NoSpace):
