@@ -31,6 +31,8 @@ TLS_BODY_BATCH_BYTES = 2**20
 """TLS yields 16 KiB at a time. We batch records because each chunk costs a thread switch."""
 DISCARD_BODY_TIMEOUT_S = 1.0
 """How long to discard an unread request body, so that a TCP reset does not destroy the response."""
+HOST_PATTERN = re.compile(r"[\w.:\[\]-]+", re.ASCII)
+"""A host with an optional port. It excludes user information (RFC 9110, 4.2.4)."""
 
 _STATUS_BY_ERROR_CODE = {
     "usage": 400,
@@ -70,8 +72,9 @@ class HttpRequest:
     user: int | None
     """The client's uid on a Unix socket, or None on TCP."""
     target: str = "/"
-    """The raw request target, needed to verify request signatures."""
+    """The raw path and query, needed to verify request signatures."""
     scheme: str = "http"
+    """That of the connection, whatever the client claims."""
 
     @property
     def query(self) -> dict[str, str]:
@@ -262,15 +265,6 @@ def parse_request(head: h11.Request, user: int | None, scheme: str) -> HttpReque
     """Convert an h11 event to an `HttpRequest`. Raises `h11.RemoteProtocolError`."""
     if len(head.target) > MAX_REQUEST_TARGET_BYTES:
         raise h11.RemoteProtocolError("request target too long", error_status_hint=414)
-    target = bytes(head.target).decode("ascii", "replace")
-    raw_path, _, query = target.partition("?")
-    try:
-        pairs = parse_qsl(
-            query, keep_blank_values=True, errors="strict", max_num_fields=MAX_QUERY_PARAMS
-        )
-        path = tuple(unquote(part, errors="strict") for part in raw_path.strip("/").split("/"))
-    except ValueError as error:
-        raise h11.RemoteProtocolError("malformed request target") from error
     # Join repeated headers (RFC 9110, 5.3). Keeping only the last could drop a precondition.
     lines: dict[bytes, list[bytes]] = {}
     for name, value in head.headers:
@@ -281,6 +275,22 @@ def parse_request(head: h11.Request, user: int | None, scheme: str) -> HttpReque
     if {"content-length", "transfer-encoding"} <= headers.keys():
         # A proxy might honor the other header, which would allow request smuggling.
         raise h11.RemoteProtocolError("both Content-Length and Transfer-Encoding are present")
+    target = bytes(head.target).decode("ascii", "replace")
+    # The target may be a whole URL, whose host then replaces the Host header (RFC 9112, 3.2.2).
+    # The checks of the host and of signatures thus see the same request in both forms.
+    url = re.fullmatch(r"(?i)https?://([^/?]*)/?(.*)", target)
+    if url:
+        if not HOST_PATTERN.fullmatch(url[1]):
+            raise h11.RemoteProtocolError("malformed request target")
+        headers["host"], target = url[1], f"/{url[2]}"
+    raw_path, _, query = target.partition("?")
+    try:
+        pairs = parse_qsl(
+            query, keep_blank_values=True, errors="strict", max_num_fields=MAX_QUERY_PARAMS
+        )
+        path = tuple(unquote(part, errors="strict") for part in raw_path.strip("/").split("/"))
+    except ValueError as error:
+        raise h11.RemoteProtocolError("malformed request target") from error
     method = bytes(head.method).decode("ascii")
     return HttpRequest(method, path, tuple(pairs), headers, user, target, scheme)
 
