@@ -85,6 +85,21 @@ class HttpRequest:
     def has_trailing_slash(self) -> bool:
         return self.target.partition("?")[0].endswith("/")
 
+    @property
+    def base_url(self) -> str:
+        """The scheme and host that the client has used, or "" if they are unknown.
+
+        The client can forge both, so use this only for URLs in the response to it.
+        """
+        # Each proxy may append its own scheme, so the first is the client's.
+        scheme = self.headers.get("x-forwarded-proto", self.scheme).partition(",")[0]
+        host = self.headers.get("host", "")
+        # A cache does not key on X-Forwarded-Host, so it only tells us that Host was rewritten.
+        is_original = self.headers.get("x-forwarded-host", host) == host
+        if scheme in ("http", "https") and is_original and HOST_PATTERN.fullmatch(host):
+            return f"{scheme}://{host}"
+        return ""
+
 
 class Exchange:
     """A single HTTP request, with methods for reading its body and sending the response."""

@@ -9,16 +9,18 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+from base64 import b64encode
 from collections.abc import Mapping
 
 import pytest
 
 from gossipcache.testing import cluster
-from tests.gateway.conftest import GatewayClient, GatewayResponse
+from tests.gateway.conftest import WRITE_TOKEN, GatewayClient, GatewayResponse
 
 Gateways = tuple[GatewayClient, GatewayClient]
 IMAGE = "application/vnd.oci.image.manifest.v1+json"
 INDEX = "application/vnd.oci.image.index.v1+json"
+LOGIN = b64encode(f"any:{WRITE_TOKEN}".encode()).decode()
 
 
 def digest_of(data: bytes) -> str:
@@ -59,6 +61,31 @@ def start_upload(gateway: GatewayClient) -> str:
     begun = gateway("POST", "/v2/app/blobs/uploads/")
     assert begun.status == 202
     return begun.headers["location"]
+
+
+@pytest.mark.slow
+def test_locations_are_as_ollama_needs_them(gateways: Gateways) -> None:
+    one, two = gateways
+    assert start_upload(one).startswith(f"http://{one.address}/v2/app/blobs/uploads/")
+    path = f"/v2/app/blobs/{push_blob(one, b'weights')}"
+    assert two("GET", path).headers["location"] == path
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("forwarded", "base_url"),
+    [
+        ({"X-Forwarded-Proto": "https"}, "https://cache.example"),
+        ({"X-Forwarded-Proto": "https", "Authorization": f"Basic {LOGIN}"}, ""),
+        ({}, ""),
+    ],
+)
+def test_upload_location_is_whole_url_only_when_safe_behind_proxy(
+    token_gateway: GatewayClient, forwarded: dict[str, str], base_url: str
+) -> None:
+    headers = {"Host": "cache.example", "Authorization": f"Bearer {WRITE_TOKEN}"} | forwarded
+    begun = token_gateway("POST", "/v2/app/blobs/uploads/", headers=headers)
+    assert begun.headers["location"].startswith(f"{base_url}/v2/app/blobs/uploads/")
 
 
 @pytest.mark.slow

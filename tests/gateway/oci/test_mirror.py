@@ -103,7 +103,9 @@ def test_mirror_fetches_image_once_and_serves_it_when_registry_is_down(
         assert head.headers["content-type"] == IMAGE
         digest = head.headers["docker-content-digest"]
         assert gateway("GET", build_path(registry, f"manifests/{digest}")).body == manifest
-        assert gateway("GET", build_path(registry, f"blobs/{digest_of(layer)}")).body == layer
+        blob = gateway("GET", build_path(registry, f"blobs/{digest_of(layer)}"))
+        assert blob.body == layer
+        assert gateway("GET", blob.headers["location"]).body == layer
 
     with ThreadPoolExecutor(3) as pool:
         list(pool.map(pull, gateways))
