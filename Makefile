@@ -73,9 +73,11 @@ $(TOOLS)/.installed:
 # packages; missing clients are skipped. On Debian, also:
 #   apt install containerd curl docker.io docker-registry gcc
 # conda-forge's buildah does not search its own prefix for netavark.
+STREAMER := $(VENV)/streamer
 clients: $(VENV)/.installed-clients
 	CONTAINERS_HELPER_BINARY_DIR="$(abspath $(VENV))/clients/lib/podman" \
 	PATH="$(abspath $(BIN)):$(abspath $(VENV))/clients/bin:$$PATH" \
+	STREAMER_PYTHON="$(abspath $(STREAMER))/bin/python" \
 	$(BIN)/python -m pytest -r s tests/gateway/clients.py tests/gateway/mirror/origins.py
 
 $(VENV)/.installed-clients: $(VENV)/.installed-dev
@@ -85,8 +87,12 @@ $(VENV)/.installed-clients: $(VENV)/.installed-dev
 	$(BIN)/python $(INSTALL) \
 		"boto3==$$($(BIN)/python -c 'import botocore; print(botocore.__version__)')"
 	! command -v micromamba || micromamba create --quiet --yes --prefix $(VENV)/clients \
-		--channel conda-forge awscli bazel=7 buildah ccache minio-client podman rclone restic \
-		s5cmd seaweedfs skopeo
+		--channel conda-forge awscli bazel=7 buildah ccache minio-client 'ollama=*=cpu*' podman \
+		rclone restic s5cmd seaweedfs skopeo
+	# vLLM's S3 loader imports PyTorch, for which pip would download gigabytes of CUDA libraries.
+	! command -v micromamba || { micromamba create --quiet --yes --prefix $(STREAMER) \
+		--channel conda-forge python=3.12 pip pytorch-cpu && \
+		$(STREAMER)/bin/python $(INSTALL) 'runai-model-streamer[s3]'; }
 	touch $@
 
 # Test the console in a real browser and update its screenshots. On Debian: apt install chromium

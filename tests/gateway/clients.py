@@ -9,10 +9,13 @@ import gzip
 import json
 import os
 import shutil
+import socket
+import struct
 import subprocess
 import sys
 import zipfile
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -274,6 +277,67 @@ def test_oci_conformance_suite(gateways: Gateways, tmp_path: Path) -> None:
         "OCI_RESULTS_DIR": str(tmp_path),
     }
     assert "OCI Conformance Result: Pass" in run("conformance", **environment)
+
+
+# Ollama
+
+
+@contextmanager
+def serve_ollama(home: Path) -> Iterator[dict[str, str]]:
+    """Start an isolated Ollama server and yield the environment of its clients."""
+    if shutil.which("ollama") is None:
+        pytest.skip("ollama is not installed")
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    home.mkdir()
+    environment = {"HOME": str(home), "OLLAMA_HOST": f"127.0.0.1:{port}", "OLLAMA_NO_CLOUD": "1"}
+
+    def is_listening() -> bool:
+        with socket.socket() as client:
+            return client.connect_ex(("127.0.0.1", port)) == 0
+
+    with (
+        open(home / "log", "wb") as log,
+        subprocess.Popen(
+            ["ollama", "serve"], env=os.environ | environment, stdout=log, stderr=log
+        ) as server,
+    ):
+        try:
+            wait_until(is_listening, "ollama listens")
+            yield environment
+        finally:
+            server.terminate()
+
+
+def make_gguf(size_bytes: int) -> bytes:
+    """Return a model in GGUF version 3, with one tensor of random 32-bit floats."""
+
+    def pack_string(text: bytes) -> bytes:
+        return struct.pack("<Q", len(text)) + text
+
+    string_type, float_type, alignment_bytes = 8, 0, 32
+    header = b"GGUF" + struct.pack("<IQQ", 3, 1, 1)  # One tensor, and one item of metadata.
+    header += pack_string(b"general.architecture") + struct.pack("<I", string_type)
+    header += pack_string(b"llama")
+    header += pack_string(b"output.weight") + struct.pack(
+        "<IQIQ", 1, size_bytes // 4, float_type, 0
+    )
+    return header + bytes(-len(header) % alignment_bytes) + os.urandom(size_bytes)
+
+
+def test_ollama(gateways: Gateways, tmp_path: Path) -> None:
+    """Follow docs/how-to/container-images.md. Ollama transfers 100 MB or more in parts."""
+    there, back = (f"{gateway.address}/team/chat:v1" for gateway in gateways)
+    (tmp_path / "model.gguf").write_bytes(make_gguf(120 * 2**20))
+    (tmp_path / "Modelfile").write_text("FROM ./model.gguf\n")
+    with serve_ollama(tmp_path / "one") as environment:
+        run("ollama", "create", "chat", "--file", tmp_path / "Modelfile", **environment)
+        run("ollama", "cp", "chat", there, **environment)
+        run("ollama", "push", "--insecure", there, **environment)
+    with serve_ollama(tmp_path / "two") as environment:
+        run("ollama", "pull", "--insecure", back, **environment)
+        assert "llama" in run("ollama", "show", back, **environment)
+    assert_same_tree(*(tmp_path / home / ".ollama/models/blobs" for home in ("one", "two")))
 
 
 # Hugging Face Hub
@@ -539,6 +603,36 @@ def test_pyarrow(signed_gateways: Gateways) -> None:
     table = arrow.table({"number": range(2_000_000)})
     parquet.write_table(table, "arrow/table.parquet", filesystem=one)
     assert parquet.read_table("arrow/table.parquet", filesystem=two).equals(table)
+
+
+STREAM_TENSORS = """
+import hashlib
+from runai_model_streamer import SafetensorsStreamer, list_safetensors
+
+with SafetensorsStreamer() as streamer:
+    streamer.stream_files(list_safetensors("s3://models/chat/"))
+    for name, tensor in streamer.get_tensors():
+        print(name, "sha256:" + hashlib.sha256(tensor.numpy()).hexdigest())
+"""
+
+
+@pytest.mark.skipif("STREAMER_PYTHON" not in os.environ, reason="STREAMER_PYTHON is not set")
+@pytest.mark.parametrize("path", ["", "/s3"])
+def test_runai_model_streamer(signed_gateways: Gateways, tmp_path: Path, path: str) -> None:
+    """This is vLLM's S3 loader. The target of each of its reads is a whole URL."""
+    one, two = signed_gateways
+    data = os.urandom(20 * 2**20)
+    tensor = {"dtype": "U8", "shape": [len(data)], "data_offsets": [0, len(data)]}
+    header = json.dumps({"weight": tensor}).encode()
+    (tmp_path / "model.safetensors").write_bytes(struct.pack("<Q", len(header)) + header + data)
+    one.node.import_file(tmp_path, "models/chat", replace=True)
+    environment = {
+        "AWS_ENDPOINT_URL": f"http://{two.address}{path}",
+        "AWS_EC2_METADATA_DISABLED": "true",
+        "RUNAI_STREAMER_S3_USE_VIRTUAL_ADDRESSING": "0",
+    }
+    output = run(os.environ["STREAMER_PYTHON"], "-c", STREAM_TENSORS, **environment)
+    assert f"weight {digest_of(data)}" in output.splitlines()
 
 
 def test_objects_survive_node_crash(signed_gateways: Gateways, files: Path, tmp_path: Path) -> None:

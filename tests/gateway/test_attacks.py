@@ -97,6 +97,8 @@ def test_presigned_put_cannot_copy_other_object(token_gateway: GatewayClient) ->
     ).hex()
     link = f"{target}&X-Amz-Signature={signature}"
     assert token_gateway("PUT", link, b"data").status == 200
+    assert token_gateway("PUT", f"http://{token_gateway.address}{link}", b"data").status == 200
+    assert token_gateway("PUT", f"http://other.example{link}", b"evil", host).status == 403
     assert (
         token_gateway("PUT", link, headers={"x-amz-copy-source": "/private/object"}).status == 400
     )

@@ -87,6 +87,11 @@ def test_every_listener_refuses_cross_site_requests() -> None:
                 assert door("GET", path).status == 200
                 for headers in attacks:
                     assert door("GET", path, headers=headers).status == 403, (path, headers)
+                url = f"http://{door.address}{path}"
+                assert door("GET", url).status == 200
+                assert door("GET", url, headers={"Origin": "http://evil.example"}).status == 403
+                rebound = f"http://rebound.example{path}"
+                assert door("GET", rebound, headers={"Host": door.address}).status == 403
 
 
 @pytest.mark.parametrize(("port", "scheme"), [(80, "http"), (443, "https")])
