@@ -46,7 +46,7 @@ from gossipcache.client.api import ControlClient
 from gossipcache.client.export.command import build_export_request, export
 from gossipcache.client.export.destination import is_stdout
 from gossipcache.client.http import PipeChunk
-from gossipcache.client.name_lookup import look_up_name
+from gossipcache.client.name_lookup import look_up_name, strip_trailing_slash
 from gossipcache.client.sources import ImportSource, check_stdin_not_at_eof, choose_name
 from gossipcache.errors import (
     EntryNotFound,
@@ -154,9 +154,8 @@ def stat_command(options: GlobalOptions, /, task: TaskQuery, **fields: Any) -> N
     Checks that the first eight nodes with a copy are reachable. The exit code is 3 if NAME does not
     exist, and 4 if no copy is reachable. --json adds further details, such as the content's hash.
     """
-    with look_up_name(options.connect, task) as task:
-        request = StatRequest(task, **fields)
-        info = options.connect().send(request)
+    request = StatRequest(strip_trailing_slash(options.connect, task), **fields)
+    info = options.connect().send(request)
     if request.local and not info.local.complete:
         raise EntryNotFound(
             f"{request.task.cid!r} is not fully cached on this node",

@@ -14,24 +14,28 @@ from gossipcache.model.ids import encode_task_name
 from gossipcache.requests import ListRequest, ResolveRequest, TaskQuery
 
 
+def strip_trailing_slash(connect: Callable[[], ControlClient], task: TaskQuery) -> TaskQuery:
+    """Read `NAME/` as `NAME`, unless it is a name itself, such as a directory marker of S3."""
+    encode_task_name(task.cid, "")  # A caller of the library may have passed any type.
+    if task.cid.endswith("/"):
+        try:
+            connect().send(ResolveRequest(TaskQuery(task.cid, task.tag)))
+        except GossipcacheError:  # Without a quorum, a miss has other types than `EntryNotFound`.
+            return replace(task, cid=task.cid.rstrip("/"))
+    return task
+
+
 @contextmanager
 def look_up_name(connect: Callable[[], ControlClient], task: TaskQuery) -> Iterator[TaskQuery]:
     """Provide the task to read, and explain a miss if its name is a prefix of others.
 
-    `NAME/` means `NAME`, unless it is a name itself, such as a directory marker of S3. Only a name
-    with that slash costs another lookup, and only a miss costs one page of a listing.
+    That costs a page of a listing, for which every scheduler is asked.
     """
-    encode_task_name(task.cid, "")  # A caller of the library may have passed any type.
-    name = task.cid.rstrip("/")
-    if name != task.cid:
-        try:
-            connect().send(ResolveRequest(TaskQuery(task.cid, task.tag)))
-        except GossipcacheError:  # Without a quorum, a miss has other types than `EntryNotFound`.
-            task = replace(task, cid=name)
+    task = strip_trailing_slash(connect, task)
     try:
         yield task
     except EntryNotFound as error:
-        prefix = f"{name}/"
+        prefix = f"{task.cid}/"
         with suppress(GossipcacheError):
             client = connect()
             if client.send(ListRequest(prefix, all=True), timeout_s=1).entries:
