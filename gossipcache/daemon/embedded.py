@@ -234,7 +234,7 @@ async def open_node(
         with node_home.lock_node():
             with suppress(OSError):  # The disk may be full.
                 node_home.write_running_node(
-                    RunningNode(os.getpid(), "embedded", "", resolved.to_json())
+                    RunningNode(os.getpid(), "embedded", "", resolved.to_json(), compute_build_id())
                 )
             networked = resolved.has_cluster_address
             if networked:
