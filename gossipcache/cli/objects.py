@@ -196,7 +196,7 @@ def export_command(
     """Download a file or directory from the cache.
 
     NAME may continue with a path inside a directory. PATH defaults to the last component of NAME.
-    If PATH ends with a slash, the output is saved inside it. NAME/ means NAME.
+    If PATH ends with a slash, the output is saved inside it.
     """
     if target == "":
         raise click.UsageError("invalid output path: ''")

@@ -115,6 +115,7 @@ def test_hub_link_is_replaced_when_the_update_takes_its_file_away(
     update: Update, tmp_path: Path, delete: bool
 ) -> None:
     source, output = tmp_path / "ours/hub", download_model(tmp_path / "theirs/hub").parent
+    (output / "blobs/ab/ab56").write_text("keeps the directory, which only `force` would delete")
     shutil.copytree(output, source)
     (source / "blobs/ab/ab12").unlink()
     if not delete:
