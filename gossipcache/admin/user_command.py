@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import os
 import shlex
-import subprocess
 import sys
 from contextlib import suppress
 from pathlib import Path
 
 from gossipcache.admin.local_home import WarningCallback
+from gossipcache.home.login_shell import get_shell, is_true_at_login
 from gossipcache.system.build import compute_build_id, is_copy, locate_copies, protect_copy
 
-LOGIN_TIMEOUT_S = 15.0
+_FINDS_COMMAND = b"command -v gossipcache\n"
 _COMMAND_HEADER = b"#!/bin/sh\n# Written by 'gossipcache cluster add'.\n"
 _PROFILE_LINE = b'\nexport PATH="$HOME/.local/bin:$PATH"  # Added by gossipcache cluster add.\n'
 _PROFILES = {
@@ -31,20 +31,19 @@ def provide_command(warn: WarningCallback) -> str:
         The name of the profile that was extended, or the empty string.
     """
     path = Path.home() / ".local/bin/gossipcache"
-    shell = os.environ.get("SHELL", "/bin/sh")
     is_ours = path.is_file() and path.read_bytes().startswith(_COMMAND_HEADER)
     if os.path.lexists(path) and not is_ours:
         if is_copy():
             warn(f"{path} is not ours to replace; this build is {sys.prefix}/bin/gossipcache")
             return ""
-    elif is_copy() or is_ours or not _is_on_login_path(shell):
+    elif is_copy() or is_ours or not is_true_at_login(_FINDS_COMMAND):
         _write_command(path)
         if not os.access(path, os.X_OK):
             warn(f"{path.parent} does not allow programs to run; use {sys.prefix}/bin/gossipcache")
             return ""
-    if _is_on_login_path(shell):
+    if is_true_at_login(_FINDS_COMMAND):
         return ""
-    profile = _find_profile(shell)
+    profile = _find_profile(get_shell())
     if profile is not None:
         with suppress(OSError):
             _extend_profile(profile)
@@ -82,17 +81,3 @@ def _write_command(path: Path) -> None:
     draft.write_bytes(_COMMAND_HEADER + os.fsencode(f'exec {command} "$@"\n'))
     draft.chmod(0o755)
     draft.rename(path)
-
-
-def _is_on_login_path(shell: str) -> bool:
-    with suppress(OSError, subprocess.TimeoutExpired):
-        result = subprocess.run(
-            [shell, "-l"],
-            input=b"command -v gossipcache\n",
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
-            timeout=LOGIN_TIMEOUT_S,
-            check=False,
-        )
-        return result.returncode == 0
-    return False

@@ -17,6 +17,7 @@ from gossipcache.client.export.destination import is_regular_destination
 from gossipcache.client.warnings import warning_handler
 from gossipcache.errors import GossipcacheError, NotPermitted, UnsupportedVersion, UsageError
 from gossipcache.home.directory import resolve_home
+from gossipcache.home.login_shell import check_no_hidden_node
 from gossipcache.home.system_node import has_system_node
 from gossipcache.model.hints import COMMAND_PATTERN, format_command
 from gossipcache.model.path_filter import PathFilter
@@ -72,6 +73,7 @@ def _check_member(client: ControlClient, job: ExportJob) -> None:
         return  # The export says why that node is out of reach.
     if cluster_id == job.cluster_id:
         return
+    check_no_hidden_node(client.home)
     hint = f"run {format_command('cluster add', job.host)}"
     if credentials is not None:
         hint = f"run 'gossipcache cluster leave' on {job.host}, and then {hint}"
