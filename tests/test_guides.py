@@ -27,8 +27,6 @@ GUIDE = (ROOT / "docs/how-to/small-lab.md").read_text()
 SEND_GUIDE = (ROOT / "docs/how-to/send-to-hosts.md").read_text()
 UNINSTALL_GUIDE = (ROOT / "docs/how-to/uninstall.md").read_text()
 MIB = 2**20
-INSTALLERS = ("pipx ", "rm ")
-"""Commands that install or remove gossipcache, which the test's machines share."""
 
 
 def list_steps(page: str) -> list[Step]:
@@ -66,7 +64,7 @@ def test_small_lab_guide_prints_documented_output(tmp_path: Path) -> None:
         guide = GUIDE.replace("https://huggingface.co", hub.address)
         guide = guide.replace("sentence-transformers/all-MiniLM-L6-v2", "me/model")
         for step in list_steps(guide + UNINSTALL_GUIDE):
-            if step.command.startswith(INSTALLERS):
+            if step.command.startswith("pipx "):  # The test's machines share one installation.
                 continue
             if "hf download" in step.command:
                 path = "me/model/resolve/main/model.safetensors"
@@ -77,6 +75,10 @@ def test_small_lab_guide_prints_documented_output(tmp_path: Path) -> None:
             machines.check(step)
         # The model outlives the machines that were forgotten or left.
         machines.run("gpu4", "gossipcache export chatbot")
+        assert not list(tmp_path.glob("gpu2/**/*gossipcache-[0-9]*"))
+        assert not (tmp_path / "gpu2/.local/share/gossipcache").exists()
+    for machine in ("gpu1", "gpu3", "gpu4"):
+        assert list(tmp_path.glob(f"{machine}/data/*/store"))
     assert (tmp_path / "gpu4/chatbot/model.safetensors").read_bytes() == weights
     assert (tmp_path / "gpu4/chatbot/generation_config.json").exists()
 

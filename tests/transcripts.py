@@ -93,7 +93,7 @@ def run_shell(
 class Machines:
     """A directory, a home and a loopback address for each machine that a page names.
 
-    Stand-ins replace ssh and cron. Each machine has its own `/mnt`, as `mnt`.
+    Stand-ins replace ssh and cron. Each machine has its own `/mnt` and `/data`, in its home.
     """
 
     def __init__(self, directory: Path, env: dict[str, str]) -> None:
@@ -117,11 +117,12 @@ class Machines:
             directory = self._directory / machine
             variables = [
                 f"HOME={directory}",
-                f"GOSSIPCACHE_HOME={directory}/home",
+                f"XDG_DATA_HOME={directory}/.local/share",
                 f"GOSSIPCACHE_NAME={machine}",
                 f"GOSSIPCACHE_LISTEN={address}:7101",
             ]
             (directory / "mnt").mkdir(parents=True)
+            (directory / "data").mkdir()
             (directory / ".profile").write_text('PATH="$HOME/.local/bin:$PATH"')  # As on Debian.
             (directory / "profile").write_text(shlex.join(["export", *variables]))
 
@@ -136,6 +137,8 @@ class Machines:
         command = re.sub(r"gc1-\S+", self._token, command)
         command = command.replace("127.0.0.1:7811", f"{self._addresses[machine]}:7811")
         command = command.replace(" /mnt", " mnt")
+        command = command.replace("--cache-dir /data", "--cache-dir data")
+        command = command.replace(" /data/", " ~/data/")
         output = run_shell(f". ./profile; {command}", self._directory / machine, self._env)
         for token in re.findall(r"gc1-\w+", "\n".join(output)):
             self._token = token

@@ -93,6 +93,7 @@ class Founder:
 
 def has_cluster(home: Home) -> bool:
     """Return whether this machine is a member, or uses the system-wide node."""
+    home.check_available()
     return home.is_member() or has_system_node(home)
 
 
@@ -137,9 +138,13 @@ class HostVisitor:
     Args:
         hosts: The hosts, and how each is reached.
         install: Whether to copy this build to the hosts that lack it.
+        cache_dir: The directory below which new members keep their homes.
     """
 
-    def __init__(self, hosts: Mapping[str, SshOptions], *, install: bool) -> None:
+    def __init__(
+        self, hosts: Mapping[str, SshOptions], *, install: bool, cache_dir: str | None = None
+    ) -> None:
+        self._cache_dir = cache_dir
         self.statuses = [MemberStatus(host) for host in hosts]
         provide_launcher = cache(Launcher)
         self.launchers = {host: provide_launcher(options) for host, options in hosts.items()}
@@ -167,7 +172,7 @@ class HostVisitor:
                     status.install_bytes = status.sent_bytes
                     status.install_path = connection.install_path
                 try:
-                    await connection.send(messages.Inspect())
+                    await connection.send(messages.Inspect(self._cache_dir))
                     await action(status, connection, await connection.receive(messages.Membership))
                 finally:
                     status.warnings = tuple(connection.warnings)
@@ -251,6 +256,19 @@ class Enrollment:
         member = self._find_member(host)
         return member is not None and not member.reachable
 
+    def _check_not_online(self, host: str) -> None:
+        """Raise `Conflict` if `host` runs a member, although it has reported no cluster.
+
+        A login such as `bob@gpu2` matches no name, so that a second user can have a node there.
+        """
+        for member in self._members.values():
+            is_host = member.name == host or member == self._find_member(host)
+            if is_host and member.reachable:
+                raise Conflict(
+                    "it is already a member, but not in its default home",
+                    f"on {host}, make ~/.local/share/gossipcache a symlink to that node's home",
+                )
+
     async def _add_hosts(self, statuses: Sequence[MemberStatus]) -> None:
         await self._visitor.visit(statuses, self._update_host)
 
@@ -261,6 +279,7 @@ class Enrollment:
             await self._upgrade(status, connection, membership)
         elif membership.cluster_id is None:
             _check_not_untrusted(status.host, self._members.values())
+            self._check_not_online(status.host)
             status.state = "joining"
             request = InviteRequest(ttl_s=INVITE_TTL_S, uses=1)
             invite = await trio.to_thread.run_sync(self._client.send, request)

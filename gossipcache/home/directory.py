@@ -481,7 +481,7 @@ class Home:
         if is_on_network_file_system(self.path / "store"):
             warn_once(
                 f"{self.path} is on a network file system, which slows down transfers and loads"
-                " the file server; set GOSSIPCACHE_HOME to a directory on a local disk"
+                " the file server; move it to a local disk, and leave a symlink"
             )
 
     def read_running_node(self) -> RunningNode | None:
@@ -546,8 +546,8 @@ def _choose_default_home() -> Home:
     the host was renamed or the container was recreated.
     """
     default = Home(Path(_get_default_home_path()), is_default=True)
-    per_host = Home(default.path / _get_per_host_home_name(), is_default=True)
-    if os.path.isdir(per_host.path):
+    per_host = find_per_host_home()
+    if os.path.lexists(per_host.path):  # It may be a symlink to a disk that is not mounted.
         return per_host
     if default.has_run_on_this_host():
         return default
@@ -557,6 +557,11 @@ def _choose_default_home() -> Home:
         or glob.glob(f"{_PER_HOST_PREFIX}*", root_dir=default.path)
     )
     return per_host if is_shared else default
+
+
+def find_per_host_home() -> Home:
+    """Return the home that takes precedence over the default one, once it exists."""
+    return Home(Path(_get_default_home_path(), _get_per_host_home_name()), is_default=True)
 
 
 def _get_per_host_home_name() -> str:
@@ -860,7 +865,8 @@ def find_checkout_root(home: Home) -> Path:
     With an explicit home it is inside that home, so that checkouts can be hard links to the store.
     """
     # Hosts must not share checkouts, because each node prunes them according to its own store.
-    if home.is_default and not home.is_per_host:
+    # A symlink leads to another disk, which the user has chosen for its space.
+    if home.is_default and not home.is_per_host and not os.path.islink(home.path):
         import platformdirs
 
         with suppress(RuntimeError):  # There is neither $HOME nor a passwd entry.

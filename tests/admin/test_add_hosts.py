@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import signal
 import socket
@@ -18,7 +19,14 @@ import pytest
 
 import gossipcache
 from gossipcache.admin.lifecycle import stop_node
-from gossipcache.errors import NotPermitted, PartialFailure, UnsupportedVersion, UsageError
+from gossipcache.errors import (
+    Conflict,
+    NodeUnreachable,
+    NotPermitted,
+    PartialFailure,
+    UnsupportedVersion,
+    UsageError,
+)
 from gossipcache.home.config_file import update_config
 from gossipcache.home.directory import Home
 from gossipcache.ssh.channel import EXIT_TIMEOUT_S
@@ -135,6 +143,48 @@ def test_add_refuses_untrusted_member_when_it_reports_no_cluster(lab: Lab) -> No
     invite = json.loads(lab.run("here", "--json", "cluster", "invite").stdout)
     assert lab.run("a", "join", invite["code"]).returncode == 0
     assert lab.add("a") == ["up to date"]
+
+
+def test_add_starts_no_second_node_when_member_has_another_home(lab: Lab) -> None:
+    lab.add("a", "b")
+    (lab.root / "a/profile").rename(lab.root / "a/.profile")  # Only a login shell reads this.
+    stop_node(lab.homes["a"])
+    for name in "ab":
+        (lab.root / name / "profile").write_text("unset GOSSIPCACHE_HOME")
+
+    assert lab.add("a", "b", exit_code=None) == [Conflict.code] * 2
+
+    assert not list(lab.root.glob("*/.local/share/gossipcache"))
+
+
+def test_add_starts_no_second_node_when_disk_is_not_mounted(lab: Lab) -> None:
+    disk = lab.root / "a/disk"
+    disk.mkdir()
+    (lab.root / "a/profile").write_text("unset GOSSIPCACHE_HOME")
+    update_config(Home(lab.root / "a/.local/share/gossipcache"), {"listen": "127.0.0.1:0"})
+    assert lab.add("a", "--cache-dir", "disk") == ["joined"]
+    (home,) = disk.iterdir()
+    stop_node(Home(home))
+    home.rename(lab.root / "unmounted")
+
+    assert lab.add("a", "--cache-dir", "disk", exit_code=None) == [NodeUnreachable.code]
+
+    assert not list(disk.iterdir())
+
+
+def test_status_says_how_to_forget_old_entry_of_reinstalled_host(lab: Lab) -> None:
+    lab.add("a", "b")
+    stop_node(lab.homes["a"])
+    lab.homes["a"].credentials_path.unlink()
+    lab.homes["a"].key_path.unlink()
+    lab.homes["a"].forget_members()
+    assert lab.add("a") == ["joined"]
+
+    (old_id,) = re.findall(r"cluster forget (\w+)", lab.run("here", "status").stderr)
+    assert lab.run("here", "cluster", "forget", old_id).returncode == 0
+
+    status = json.loads(lab.run("here", "--json", "status").stdout)
+    assert sorted(member["name"] for member in status["members"]) == ["a", "b", "here"]
 
 
 def test_add_only_warns_when_host_cannot_start_at_boot(lab: Lab) -> None:
