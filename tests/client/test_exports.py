@@ -462,10 +462,10 @@ def test_update_on_other_disk_counts_files_that_it_may_keep(
     peer = daemon.add_peer()
     peer.cache.import_bytes(LARGE_CONTENT, "y")
     (output_dir / "y").write_bytes(LARGE_CONTENT)
-    describe_disk = writer._describe_disk
+    describe_disk = writer.describe_disk
     monkeypatch.setattr(
         writer,
-        "_describe_disk",
+        "describe_disk",
         lambda *args: replace(describe_disk(*args), disk_device=0, disk_free_bytes=4096),
     )
     assert daemon.cache.export("y", output_dir / "y", overwrite=True).warnings == ()

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import filecmp
+import math
 import os
 import tempfile
-from collections.abc import Iterator
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import NamedTuple
+from statistics import median
+from typing import Any, NamedTuple
 
 import pytest
 
+from gossipcache.files.stat_cache import CLOCK_TICK_NS
 from gossipcache.model.path_filter import ALL_PATHS, PathFilter
 from gossipcache.requests import OutlineRequest, TaskQuery
 from tests.e2e.cluster import Node, create_cluster, random_file
@@ -20,6 +25,7 @@ pytestmark = pytest.mark.slow
 DATA_BYTES = 32 * 2**20
 HOLE_BYTES = 8 * 2**20
 SIZE = DATA_BYTES + HOLE_BYTES
+WITHOUT_PATCHES = {"GOSSIPCACHE_TRANSFER_PATCHES": "false"}
 
 
 class Cost(NamedTuple):
@@ -39,10 +45,6 @@ class Kind(NamedTuple):
     exported: str
     path_filter: PathFilter = ALL_PATHS
 
-    @property
-    def is_selection(self) -> bool:
-        return self.path_filter.has_patterns or "/" in self.exported
-
 
 KINDS = {
     "file": Kind("model/sub/weights", "weights"),
@@ -60,8 +62,8 @@ MAX_COSTS = {
 
 
 @pytest.fixture
-def nodes(tmp_path: Path) -> Iterator[list[Node]]:
-    with create_cluster(tmp_path) as cluster:
+def nodes(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[list[Node]]:
+    with create_cluster(tmp_path, getattr(request, "param", None)) as cluster:
         yield cluster.start(2)
 
 
@@ -95,6 +97,40 @@ def train(weights: Path) -> None:
         file.write(data)
 
 
+@pytest.mark.parametrize("nodes", [WITHOUT_PATCHES], indirect=True, ids=["fast link"])
+def test_update_stats_each_unchanged_file_once(
+    nodes: list[Node], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source, host = nodes
+    tree, output = tmp_path / "tree", tmp_path / "output"
+    tree.mkdir()
+    for number in range(300):
+        random_file(tree / f"unchanged-{number}", 2**16)
+    (tree / "edited").write_text("old line")
+    source.import_file(tree, "tree")
+    host.export("tree", output)
+    time.sleep(CLOCK_TICK_NS / 10**9)  # The next export remembers the files that were too young.
+    host.export("tree", output)
+    (tree / "edited").write_text("new line")
+    source.import_file(tree, "tree", replace=True)
+    counts: Counter[str] = Counter()
+
+    def count_calls(stat: Callable[..., os.stat_result]) -> Callable[..., os.stat_result]:
+        def count_and_stat(path: Any, **options: Any) -> os.stat_result:
+            counts[os.path.basename(str(path))] += 1
+            return stat(path, **options)
+
+        return count_and_stat
+
+    for name in ("stat", "lstat"):
+        monkeypatch.setattr(os, name, count_calls(getattr(os, name)))
+    # A busy machine must not look like a long download.
+    monkeypatch.setattr("gossipcache.client.export.update.MAX_COMPARISON_AGE_S", math.inf)
+    host.export("tree", output, delete=True)
+    # The few files that share a piece with the change are read as well.
+    assert median(counts[f"unchanged-{number}"] for number in range(300)) == 1
+
+
 @pytest.mark.parametrize("kind", KINDS.values(), ids=list(KINDS))
 def test_export_stays_within_costs(nodes: list[Node], tmp_path: Path, kind: Kind) -> None:
     source, host = nodes
@@ -111,9 +147,6 @@ def test_export_stays_within_costs(nodes: list[Node], tmp_path: Path, kind: Kind
         if state == "changed":
             train(weights)
             source.import_file(imported, imported.name, replace=True)
-        if state == "changed" and kind.is_selection:
-            # Reading the listing starts the patch, and a resumed file is verified once more.
-            limits = limits._replace(read=limits.read + 1)
         cost = measure_export(host, kind, output)
         assert filecmp.cmp(locate_weights(output), weights, shallow=False), state
         if any(value > limit for value, limit in zip(cost, limits, strict=True)):

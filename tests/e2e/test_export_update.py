@@ -269,7 +269,7 @@ def test_remove_first_can_be_repeated_after_interruption(
     (lab.output / "onnx").mkdir()
     (lab.output / "onnx/obsolete").touch(0o600)
     with monkeypatch.context() as patch:
-        patch.setattr("gossipcache.client.export.update.fetch_and_write", interrupt)
+        patch.setattr("gossipcache.client.export.update.fetch_content", interrupt)
         with pytest.raises(KeyboardInterrupt):
             lab.export(remove_first=True, delete=True)
     assert [path.name for path in lab.output.rglob("*")] == ["onnx"]

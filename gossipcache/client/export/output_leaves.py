@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 
 from blake3 import blake3
@@ -21,7 +21,7 @@ from gossipcache.protocol.blob import DIGEST_BYTES, MIN_SEGMENT_LEAVES
 from gossipcache.protocol.listing import FileEntry
 from gossipcache.protocol.outline import Outline
 from gossipcache.system.disk import OsDisk
-from gossipcache.system.filesystem import DiskFile
+from gossipcache.system.filesystem import DiskFile, decode_path
 
 MAX_SEARCHED_FILES = 1_000_000
 """The output may be a directory such as a home, of which the content is only a small part."""
@@ -35,9 +35,16 @@ class SelectedFile:
     start: int
     """Its offset in the selection, as `Outline.result` describes that."""
     blob_offset: int
-    path: Path
-    source: Path
-    """The existing file that most likely has its bytes."""
+    output: Path
+    name: bytes
+    """Its path within `output`, or nothing for a single file."""
+    source: Path | None = None
+    """Another existing file that most likely has its bytes."""
+
+    @property
+    def path(self) -> Path:
+        """Computed on demand, because that costs as much as stat(2), and few files need it."""
+        return self.output / decode_path(self.name)
 
     @property
     def blob_end(self) -> int:
@@ -52,7 +59,7 @@ class OutputLeaves:
         self._digests = outline.leaf_digests
         has_listing = outline.is_whole and outline.result.listing_size
         self._header = outline.listing if has_listing else b""
-        self._files = sorted(files, key=lambda file: file.blob_offset)
+        self.files = sorted(files, key=lambda file: file.blob_offset)
         self._zero_digest = blake3(bytes(self._info.leaf_size)).digest()
 
     def list_leaves(self, file: SelectedFile) -> range:
@@ -71,14 +78,14 @@ class OutputLeaves:
         data = bytearray(self._info.leaf_length(leaf))
         header = self._header[start : start + len(data)]
         data[: len(header)] = header
-        first = bisect_right(self._files, start, key=lambda file: file.blob_end)
-        for position in range(first, len(self._files)):
-            file = self._files[position]
+        first = bisect_right(self.files, start, key=lambda file: file.blob_end)
+        for position in range(first, len(self.files)):
+            file = self.files[position]
             if file.blob_offset >= start + len(data):
                 break
             begin = max(start, file.blob_offset)
             part = memoryview(data)[begin - start : file.blob_end - start]
-            with suppress(OSError), closing(_open_source(file.source)) as source:
+            with suppress(OSError), closing(_open_source(file.source or file.path)) as source:
                 source.read_into(begin - file.blob_offset, part)
         return data if blake3(data).digest() == self._get_digest(leaf) else None
 
@@ -100,15 +107,18 @@ class OutputLeaves:
         leaves = enumerate(self.list_leaves(file))
         return all(self._has_leaf(existing, position, leaf) for position, leaf in leaves)
 
-    def find_renamed(self, lacking: Sequence[SelectedFile], directory: Path) -> None:
-        """Point the `source` of each of `lacking` at a file with its content, if there is one."""
+    def find_renamed(self, lacking: Sequence[SelectedFile], leftovers: Iterable[Path]) -> None:
+        """Point the `source` of each of `lacking` at a file with its content, if there is one.
+
+        The old name of such a file is either going to be replaced, or among the `leftovers`.
+        """
         wanted: dict[int, dict[bytes, list[SelectedFile]]] = defaultdict(dict)
         for file in lacking:
             wanted[file.entry.size].setdefault(self._get_fingerprint(file), []).append(file)
-        kept = {file.path for file in self._files} - {file.path for file in lacking}
+        candidates = chain((file.path for file in lacking), _walk_files(leftovers))
         found: set[int] = set()
-        for path in islice(_walk_files(directory), MAX_SEARCHED_FILES):
-            for file in () if path in kept else self._match(path, wanted):
+        for path in islice(candidates, MAX_SEARCHED_FILES):
+            for file in self._match(path, wanted):
                 # Large files may differ despite their fingerprints, so we prefer the same path.
                 if file.start not in found or path == file.path:
                     file.source = path
@@ -156,7 +166,9 @@ def _open_source(path: Path) -> DiskFile:
     return OsDisk().open(Path(os.path.realpath(path)) if path.is_symlink() else path, "read")
 
 
-def _walk_files(directory: Path) -> Iterator[Path]:
-    for parent, _, names in os.walk(directory):
-        for name in names:
-            yield Path(parent, name)
+def _walk_files(paths: Iterable[Path]) -> Iterator[Path]:
+    for path in paths:
+        yield path
+        if not path.is_symlink():
+            for parent, _, names in os.walk(path):
+                yield from (Path(parent, name) for name in names)

@@ -29,7 +29,7 @@ from gossipcache.protocol.outline import Outline
 from gossipcache.requests import MAX_RANGES, ExportRequest, OutlineRequest, RangesRequest
 from gossipcache.system.chunks import CHUNK_BYTES, read_chunks
 from gossipcache.system.disk import OsFile, create_memory_file
-from gossipcache.system.filesystem import DiskFile, decode_path
+from gossipcache.system.filesystem import DiskFile
 
 
 class CopyRange(NamedTuple):
@@ -137,8 +137,8 @@ def list_files(outline: Outline, output: Path) -> Iterator[SelectedFile]:
     located = decode_listing(outline.listing).locate_files(listing_size, 0)
     for (entry, start), blob_offset in zip(located, outline.blob_offsets, strict=True):
         if entry.size:
-            path = output / decode_path(entry.path) if listing_size else output
-            yield SelectedFile(entry, start, blob_offset, path, source=path)
+            name = entry.path if listing_size else b""
+            yield SelectedFile(entry, start, blob_offset, output, name)
 
 
 def list_ranges(files: Iterable[SelectedFile]) -> Iterator[CopyRange]:

@@ -45,14 +45,12 @@ from gossipcache.model.results import (
 from gossipcache.requests import (
     ExportRequest,
     FetchRequest,
-    TaskQuery,
 )
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.thread_call import ThreadCall
 
 if TYPE_CHECKING:
     from gossipcache.files.known_files import KnownFiles
-    from gossipcache.files.materialize import Selection
     from gossipcache.files.output_checker import OutputChecker
     from gossipcache.system.filesystem import Disk, DiskFile
 
@@ -69,35 +67,23 @@ class CorruptCopy(Struct, frozen=True):
 
 
 def fetch_and_write(
-    client: ControlClient,
-    request: ExportRequest,
-    on_progress: ProgressCallback | None,
-    *,
-    may_move: bool = True,
-    selection: Selection | None = None,
-    task: TaskQuery | None = None,
+    client: ControlClient, request: ExportRequest, on_progress: ProgressCallback | None
 ) -> ExportResult:
-    """Have the node fetch all of the content, and write it or a `selection` to `request.path`.
-
-    With `may_move`, the node lets us take its new files, and copies all of them once more.
-    `task` is the version of the directory that the selection is from.
-    """
+    """Have the node fetch all of the content, and write it to `request.path`."""
     path = str(request.path)
-    is_directory = os.path.isdir(path)
-    fetch = build_fetch_request(request, _find_plain_device(path) if may_move else None)
-    fetch = replace(fetch, task=task or request.task)
-    if not request.dry_run and selection is None:  # The node would expect all files to be written.
-        fetch = _describe_disk(fetch, path if is_directory else os.path.dirname(path))
+    fetch = build_fetch_request(request, find_plain_device(path))
+    if not request.dry_run:
+        fetch = describe_disk(fetch, path)
     started = time.monotonic()
     # Import these modules while we wait for the node.
-    with closing(ThreadCall(partial(_import_writers, is_directory=is_directory))):
+    with closing(ThreadCall(partial(_import_writers, is_directory=os.path.isdir(path)))):
         unverified = replace(fetch, defer_verification=True)
-        outcome = _fetch_and_write_once(client, request, unverified, on_progress, selection)
+        outcome = _fetch_and_write_once(client, request, unverified, on_progress)
     if isinstance(outcome, CorruptCopy):
         # The node repairs its copy if it verifies that before it responds.
         timeout_s = shorten_timeout(fetch.timeout_s, time.monotonic() - started)
         fetch = replace(fetch, timeout_s=timeout_s)
-        outcome = _fetch_and_write_once(client, request, fetch, on_progress, selection)
+        outcome = _fetch_and_write_once(client, request, fetch, on_progress)
     if isinstance(outcome, CorruptCopy):
         raise outcome.error
     return outcome
@@ -111,7 +97,11 @@ def _import_writers(*, is_directory: bool) -> None:
 
 
 def build_fetch_request(request: ExportRequest, output_device: int | None) -> FetchRequest:
-    """Return the node's part of an export to a path on `output_device`."""
+    """Return the node's part of an export.
+
+    If the output is on `output_device`, the node lets us take its new files, and copies all of them
+    once more.
+    """
     if request.dry_run:
         return build_fetch_request_without_link(request)
     if request.link:
@@ -119,8 +109,9 @@ def build_fetch_request(request: ExportRequest, output_device: int | None) -> Fe
     return replace(request.fetch_request, output_device=output_device)
 
 
-def _describe_disk(fetch: FetchRequest, directory: str) -> FetchRequest:
-    """Let the node check that the output fits in `directory`, and link it if a copy would not."""
+def describe_disk(fetch: FetchRequest, path: str) -> FetchRequest:
+    """Let the node check that the output at `path` fits, and link it if a copy would not."""
+    directory = path if os.path.isdir(path) else os.path.dirname(path)
     space = os.statvfs(directory)
     if not space.f_blocks:  # Some FUSE file systems report no size.
         return fetch
@@ -141,7 +132,7 @@ def _measure_existing_bytes(path: PurePath) -> int:
     return total_bytes
 
 
-def _find_plain_device(path: str) -> int | None:
+def find_plain_device(path: str) -> int | None:
     """Return the device of a destination, unless new files inherit a group, an ACL or a label."""
     directory = path if os.path.isdir(path) else os.path.dirname(path)
     with suppress(OSError):
@@ -156,7 +147,6 @@ def _fetch_and_write_once(
     request: ExportRequest,
     fetch: FetchRequest,
     on_progress: ProgressCallback | None,
-    selection: Selection | None,
 ) -> ExportResult | CorruptCopy:
     """Write to `request.path`, which stays as it was if the content is corrupt."""
     near = PurePath(get_scratch_directory()) if request.dry_run else request.path
@@ -165,29 +155,28 @@ def _fetch_and_write_once(
         try:
             content = fetch_content(client, fetch, on_progress, request.path, stack)
         except NoSpace:
-            if selection is not None:
-                raise
             # An update may need less space. Measuring is slow, so the first attempt did not.
             fetch = replace(fetch, existing_bytes=_measure_existing_bytes(request.path))
             # Even if the store is full, the destination may be on another disk.
             scratch = stack.enter_context(open_scratch_file_near(OsDisk(), near, token))
             content = fetch_content(client, fetch, on_progress, request.path, stack, scratch)
         try:
-            return _write_content(client.home, request, content, token, selection)
+            return _write_content(client.home, request, content, token)
         except (IntegrityError, OSError) as error:
-            is_damage = isinstance(error, IntegrityError) or error.errno == errno.EIO
-            was_verified = content.result.is_verified and not content.result.needs_check
-            if was_verified or not is_damage:
+            if not is_repairable(content.result, error):
                 raise
             return CorruptCopy(error)
 
 
+def is_repairable(result: FetchResult, error: IntegrityError | OSError) -> bool:
+    """Return whether a fetch that verifies the node's copy first may avoid `error`."""
+    is_damage = isinstance(error, IntegrityError) or error.errno == errno.EIO
+    was_verified = result.is_verified and not result.needs_check
+    return is_damage and not was_verified
+
+
 def _write_content(
-    home: Home,
-    request: ExportRequest,
-    content: FetchedContent,
-    token: str,
-    selection: Selection | None,
+    home: Home, request: ExportRequest, content: FetchedContent, token: str
 ) -> ExportResult:
     """Write `content` with the help of the output's stat cache, unless it is a small file."""
     result = content.result
@@ -211,7 +200,7 @@ def _write_content(
         from gossipcache.files.output_checker import OutputChecker
 
         checker = OutputChecker(result)
-    exported = write(checker=checker, known=stat_cache.known, selection=selection)
+    exported = write(checker=checker, known=stat_cache.known)
     if not request.dry_run:
         stat_cache.record_export()
         stat_cache.save()
@@ -229,7 +218,6 @@ def write_output(
     wait_until_verified: Callable[[], None] = lambda: None,
     checker: OutputChecker | None = None,
     known: KnownFiles | None = None,
-    selection: Selection | None = None,
 ) -> ExportResult:
     """Write a fetched file to `request.path`. The caller sets the result's `seconds`."""
     from gossipcache.files.atomic_write import OutputOptions
@@ -241,7 +229,6 @@ def write_output(
         wait_until_verified=wait_until_verified,
         checker=checker,
         known=known,
-        selection=selection,
     )
     options = OutputOptions.from_request(request)
     warnings: list[str] = []
@@ -256,8 +243,6 @@ def write_output(
         warn=warnings.append,
         report=changes.append,
     )
-    if method == "link" and not request.link:
-        warnings.append(LINKED_OUTPUT_WARNING)
     return describe_export(request, result, changes, warnings, method)
 
 
@@ -270,6 +255,8 @@ def describe_export(
 ) -> ExportResult:
     """Return the result of an export, with the `warnings` of the client after those of the node."""
     warnings = [*result.warnings, *warnings]
+    if method == "link" and not request.link:
+        warnings.append(LINKED_OUTPUT_WARNING)
     is_update = any(change.action == "updated" for change in changes)
     if request.dry_run and is_update and not request.overwrite:
         warnings.append("existing files are updated only with `overwrite=True`")
