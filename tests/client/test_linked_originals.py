@@ -30,8 +30,9 @@ def move_small_downloads(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def daemon(tmp_path: Path) -> Iterator[EmbeddedDaemon]:
+def daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[EmbeddedDaemon]:
     """Yield a node whose leaves are so small that it links `CONTENT` within a directory."""
+    monkeypatch.setattr("gossipcache.client.tree_import.LARGE_FILE_BYTES", 2**20)
     with EmbeddedDaemon(Home(tmp_path / "home"), {"transfer.leaf_size_bytes": 2**16}) as running:
         yield running
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import filecmp
 import math
 import os
+import socket
 import tempfile
 import time
 from collections import Counter
@@ -86,6 +87,25 @@ def measure_export(host: Node, kind: Kind, output: Path) -> Cost:
         read=(count_read_bytes(host) - read_before) / SIZE,
         allocated=locate_weights(output).stat().st_blocks * 512 / SIZE,
     )
+
+
+def test_import_sends_no_large_file_through_socket(
+    nodes: list[Node], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    model, config = tmp_path / "model", b"x" * 100_000
+    model.mkdir()
+    (model / "config.json").write_bytes(config)
+    for number in range(2):
+        random_file(model / f"shard-{number}", DATA_BYTES)
+    sent_sizes, sendall = [], socket.socket.sendall
+
+    def count_and_send(sock: socket.socket, data: Any) -> None:
+        sent_sizes.append(len(data))
+        sendall(sock, data)
+
+    monkeypatch.setattr(socket.socket, "sendall", count_and_send)
+    nodes[0].import_file(model, "model")
+    assert len(config) < sum(sent_sizes) < 2 * len(config)
 
 
 def train(weights: Path) -> None:

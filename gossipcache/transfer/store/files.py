@@ -281,6 +281,10 @@ class ContentFiles:
         self._disk.link(file, self.get_path(number))
         return number
 
+    def clone(self, file: DiskFile, number: int) -> bool:
+        """Create a file as a reflink of `file`, and return whether the file system can do that."""
+        return self._disk.clone(file, self.get_path(number))
+
     def open(self, blob: Blob, mode: OpenMode) -> DiskFile:
         """Open a blob's content. A packed blob is always read-only."""
         file = self.open_number(blob.location.file_number, mode)
@@ -413,6 +417,14 @@ class Staging:
         number = self._files.link(file)
         self._uncommitted.append(number)
         return replace(segment, file_number=number, stamp=stamp, is_borrowed=True)
+
+    def clone_segment(self, segment: Segment, file: DiskFile) -> Segment:
+        """Return `segment` as a reflink of `file` if that is possible, to be passed to `create`."""
+        number = self._files.allocate_number()
+        if not self._files.clone(file, number):
+            return segment
+        self._uncommitted.append(number)
+        return replace(segment, file_number=number)
 
     def create(self, size: int, segments: Sequence[Segment]) -> DiskFile:
         """Create the file and those of `segments` that have none, and open them as one."""
