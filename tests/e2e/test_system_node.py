@@ -157,6 +157,17 @@ def test_import_and_export_work_in_private_mounts(shared: SharedMachine) -> None
 
 
 @pytest.mark.slow
+def test_group_member_can_import_directory_of_large_files(shared: SharedMachine) -> None:
+    """The node accepts one descriptor from another user, so the second import is streamed."""
+    for number in range(2):
+        script = f"umask 077; mkdir -p model; head -c 17M /dev/urandom >model/shard-{number}"
+        shared.run(ALICE, "sh", "-ec", script)
+        shared.gossipcache(ALICE, "import", "--replace", "--checksum", "model")
+        shared.gossipcache(ALICE, "export", "model", f"copy-{number}")
+        shared.run(ALICE, "diff", "-r", "model", f"copy-{number}")
+
+
+@pytest.mark.slow
 def test_link_falls_back_to_copy_across_users(shared: SharedMachine) -> None:
     shared.run(ALICE, "sh", "-c", "echo weights >model")
     imported = shared.gossipcache(ALICE, "--json", "import", "--link", "-i", "model", "model")
