@@ -135,7 +135,8 @@ paths, and optional pairs are generated if they are missing.
 @click.option(
     "--baseline",
     type=click.Path(path_type=Path, exists=True, resolve_path=True),
-    help="A checkout of another commit, for directories, gil, readers and wan to compare with.",
+    help="A checkout of another commit, for ssh, everyday, directories, gil, readers, wan and "
+    "compression's broadcast to compare with.",
 )
 @click.option(
     "--data",

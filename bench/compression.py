@@ -29,15 +29,24 @@ from bench.measure import (
     write_random_file,
 )
 from bench.netns import GOSSIPCACHE_COMMAND, Machine, Network, create_network
-from bench.nodes import NodeProcess, run_cluster, time_commands, wait_until_idle
+from bench.nodes import (
+    BASELINE_PREFIX,
+    NodeProcess,
+    run_cluster,
+    time_commands,
+    use_checkout,
+    wait_until_idle,
+)
 from bench.report import BenchmarkParams, Figure, Report
-from bench.ssh_hosts import HOME, SshNetwork, create_ssh_network
+from bench.ssh_hosts import HOME, SshNetwork, create_ssh_network, install_checkout
 
 SEND, CLUSTER = "gossipcache send", "gossipcache import + export"
 TAR, TAR_ZSTD = "chained tar over SSH", "chained tar + zstd over SSH"
 RSYNC = "parallel rsync loop"
 LINK_MBIT_PER_S = 100
 MAX_UPLOAD_SHARE, MAX_TAR_RATIO, MAX_CPU_RATIO = 0.75, 0.95, 1.03
+MAX_BASELINE_RATIO = 1.05
+_BASELINE_SCRIPT = "baseline-gossipcache"
 _NAME = "model"
 _OUTPUT = f"{HOME}/output"
 
@@ -62,20 +71,29 @@ def _measure_broadcast(job: BenchmarkParams, directory: Path) -> list[Figure]:
         _create_model(job, source)
         _, size_bytes = data.measure_files(source)
         nodes = stack.enter_context(run_cluster(network.machines, directory / "nodes", NODE_PORT))
+        clusters, senders = {CLUSTER: nodes}, [SEND]
+        if job.baseline is not None:
+            install_checkout(network, _BASELINE_SCRIPT, job.baseline)
+            senders.append(BASELINE_PREFIX + SEND)
+            old_machines = [use_checkout(machine, job.baseline) for machine in network.machines]
+            cluster = run_cluster(old_machines, directory / "baseline", NODE_PORT + 1)
+            clusters[BASELINE_PREFIX + CLUSTER] = stack.enter_context(cluster)
 
         def run(tool: str) -> Sample:
             sent_before = sender.read_traffic().sent_bytes
-            if tool == CLUSTER:
-                sample, cpu_load = _time_import_and_export(nodes, source)
+            if tool in clusters:
+                sample, cpu_load = _time_import_and_export(clusters[tool], source)
             else:
                 sample, cpu_load = _time_copy(machines, tool)
             uploads[tool].append(sender.read_traffic().sent_bytes - sent_before)
             cpu_loads[tool].append(cpu_load)
             return sample
 
-        _time_copy(machines, SEND)  # A first run without limits warms up as well as a slow round.
+        for tool in senders:
+            _time_copy(machines, tool)  # A run without limits warms up as well as a slow round.
         _limit_links(network, LINK_MBIT_PER_S)
-        contenders = {tool: partial(run, tool) for tool in (SEND, CLUSTER, TAR, TAR_ZSTD, RSYNC)}
+        tools = (*senders, *clusters, TAR, TAR_ZSTD, RSYNC)
+        contenders = {tool: partial(run, tool) for tool in tools}
         warm_bytes = 2 * job.host_count * size_bytes
         samples = run_interleaved(
             contenders, job.runs, job.log, warm_bytes=warm_bytes, warm_up=False
@@ -92,6 +110,10 @@ def _measure_broadcast(job: BenchmarkParams, directory: Path) -> list[Figure]:
             Figure(f"{tool}: source's upload", share, "of the size", at_most=max_share),
             Figure(f"{tool}: load of the CPUs", 100 * median(cpu_loads[tool]), "%"),
         ]
+        if BASELINE_PREFIX + tool in samples:
+            ratio = 1 / compute_speedup(samples, tool, BASELINE_PREFIX + tool)
+            title = f"{tool}: duration against the baseline"
+            figures.append(Figure(title, ratio, "times", at_most=MAX_BASELINE_RATIO))
     return figures
 
 
@@ -141,9 +163,12 @@ def _time_copy(machines: SshNetwork, tool: str) -> tuple[Sample, float]:
 
 
 def _build_commands(tool: str, hosts: Sequence[str]) -> list[list[str]]:
+    arguments = ["send", "-q", _NAME, "--hosts", ",".join(hosts), "--to", _OUTPUT]
     if tool == SEND:
-        arguments = ["send", "-q", _NAME, "--hosts", ",".join(hosts), "--to", _OUTPUT]
         return [[*GOSSIPCACHE_COMMAND, *arguments]]
+    if tool == BASELINE_PREFIX + SEND:
+        script = f"{HOME}/{_BASELINE_SCRIPT}"
+        return [[script, *arguments, "--remote-command", script]]
     if tool == RSYNC:
         return [["rsync", "-a", _NAME, f"{host}:{_OUTPUT}"] for host in hosts]
     pack, unpack = f"tar -c {_NAME}", shlex.join(["tar", "-xC", _OUTPUT])

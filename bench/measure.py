@@ -105,6 +105,8 @@ class Sample:
     """The time after `seconds` until all writes had reached the disk, if that was measured."""
     command_peak_mib: float = 0.0
     """The highest peak among the commands, as opposed to the nodes. It is at least our own."""
+    import_s: float = 0.0
+    """The part of `seconds` that an import took, if an export followed it."""
 
 
 Contender = Callable[[], Sample]

@@ -18,6 +18,7 @@ from bench.measure import Process, Sample, time_concurrent_commands
 from bench.netns import Machine
 from gossipcache.home.directory import CONTROL_SOCKET, Home, find_checkout_root
 
+BASELINE_PREFIX = "baseline's "
 POLL_INTERVAL_S = 0.02
 IDLE_TIMEOUT_S = 600.0
 _IDLE_INTERVAL_S, _IDLE_CPU_S = 0.2, 0.03
@@ -60,6 +61,12 @@ def list_checkouts(baseline: Path | None) -> dict[str, Path]:
     """Return the checkouts to compare, by name."""
     current = {"current": Path(__file__).resolve().parent.parent}
     return current if baseline is None else current | {"baseline": baseline}
+
+
+def label_checkouts(baseline: Path | None) -> dict[str, Path]:
+    """Return the checkouts to compare, by the prefix for the names of their contenders."""
+    prefixes = {"current": "", "baseline": BASELINE_PREFIX}
+    return {prefixes[name]: checkout for name, checkout in list_checkouts(baseline).items()}
 
 
 def use_checkout(machine: Machine, checkout: Path, *variables: str) -> Machine:

@@ -21,7 +21,15 @@ from bench.measure import (
     write_random_file,
 )
 from bench.netns import Machine, Network, create_network
-from bench.nodes import NodeProcess, list_checkouts, run_cluster, time_commands, use_checkout
+from bench.nodes import (
+    BASELINE_PREFIX,
+    NodeProcess,
+    label_checkouts,
+    list_checkouts,
+    run_cluster,
+    time_commands,
+    use_checkout,
+)
 from bench.report import BenchmarkParams, Figure, Report
 from bench.ssh_hosts import create_ssh_network, install_checkout
 
@@ -45,7 +53,6 @@ PARTS = (*LINKS, "seek")
 SEEK_LINK = Link(0.05, 400, 0.001)
 MAX_LOSSY_RATIOS = {"import + export": 0.2, "push": 0.3, "pull": 0.3}
 MAX_BASELINE_RATIO = 1.05
-_BASELINE_PREFIX = "baseline's "
 _SEEK_SCRIPT = """
 import statistics, sys, time
 from gossipcache import Cache
@@ -89,10 +96,7 @@ def _measure_link(job: BenchmarkParams, part: str) -> list[Figure]:
         (host.directory / "file").hardlink_to(file)
         rsync = ["rsync", "-a", "file", f"{host.name}:out/"]
         contenders: dict[str, Contender] = {"rsync": partial(_time_copy, sender, host, rsync)}
-        checkouts = {"": Path(__file__).resolve().parents[1]}
-        if job.baseline is not None:
-            checkouts[_BASELINE_PREFIX] = job.baseline
-        for index, (prefix, checkout) in enumerate(checkouts.items()):
+        for index, (prefix, checkout) in enumerate(label_checkouts(job.baseline).items()):
             program = install_checkout(network, f"gossipcache-{index}", checkout)
             send = [program, "send", "-q", "--remote-command", program]
             push = [*send, "file", "--to", f"{host.name}:out"]
@@ -117,8 +121,8 @@ def _compare_times(part: str, times_s: dict[str, float]) -> list[Figure]:
     for name, limit in MAX_LOSSY_RATIOS.items():
         ratio, goal = times_s[name] / times_s["rsync"], limit if part == "lossy" else None
         figures.append(Figure(f"{part}: {name}", ratio, "x rsync's time", at_most=goal))
-        if _BASELINE_PREFIX + name in times_s:
-            ratio = times_s[name] / times_s[_BASELINE_PREFIX + name]
+        if BASELINE_PREFIX + name in times_s:
+            ratio = times_s[name] / times_s[BASELINE_PREFIX + name]
             title = f"{part}: {name} against the baseline"
             figures.append(Figure(title, ratio, "x", at_most=MAX_BASELINE_RATIO))
     return figures
