@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -14,8 +15,9 @@ import pytest
 from gossipcache import Cache
 from gossipcache.model.results import Progress
 from gossipcache.model.units import format_size
+from gossipcache.node.fetch.patch_fetch import STALL_TIMEOUT_S
 from gossipcache.requests import FetchRequest, TaskQuery
-from tests.e2e.cluster import Node, create_cluster, throttle_uploads, wait_until
+from tests.e2e.cluster import BackgroundCall, Node, create_cluster, throttle_uploads, wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -169,6 +171,38 @@ def test_progress_counts_patch_and_content_in_separate_phases(
     totals = {(event.phase, event.total_bytes) for event in events if event.phase != "verify"}
     assert totals == {("patch", result.network_bytes), ("export", len(new))}
     assert sum(events[-1].sources.values()) == result.network_bytes
+
+
+@pytest.mark.parametrize(
+    ("outage", "flags"), [("freeze", []), ("restart", ["--include", "*.bin"])], ids=["all", "some"]
+)
+def test_export_of_directory_keeps_patch_when_only_holder_has_outage(
+    tmp_path: Path, outage: str, flags: list[str]
+) -> None:
+    old, new = make_training_step()
+    source, output = tmp_path / "model" / "w.bin", tmp_path / "output"
+    source.parent.mkdir()
+    words = ["export", "model", str(output), "--overwrite", "--sync", *flags]
+    with create_cluster(tmp_path) as cluster:
+        publisher, node = cluster.start(2)
+        node.limit(download_rate=DOWNLOAD_RATE)
+        publish(publisher, source, old)
+        run_json(node, *words)
+        publish(publisher, source, new)
+        publisher.limit(upload_rate="64KiB/s")
+        export = BackgroundCall(lambda: run_json(node, *words))
+        wait_until(lambda: node.metric("patch_bytes_received") > 0, "the patch starts to arrive")
+        if outage == "freeze":
+            publisher.freeze()
+            time.sleep(1.5 * STALL_TIMEOUT_S)
+            publisher.thaw()
+        else:
+            publisher.kill()
+            cluster.restart(publisher)
+        assert not export.is_done
+        publisher.limit(upload_rate="none")
+        assert export.result()["network_bytes"] < 0.02 * SIZE
+        assert (output / "w.bin").read_bytes() == new
 
 
 def test_node_imports_numpy_only_for_first_patch(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import trio
 
-from gossipcache.errors import EntryNotFound
+from gossipcache.errors import EntryNotFound, NodeUnreachable, TimedOut
 from gossipcache.model.config import StoreConfig, TransferConfig
 from gossipcache.model.ids import CONFLICT_TAG_PREFIX
 from gossipcache.node.fetch import patch_policy
@@ -21,6 +21,8 @@ from gossipcache.requests import DeleteRequest, ExportRequest, LimitsChange, Tas
 from gossipcache.transfer.store.rows import Reference
 from sim.cluster.client import SimNode
 from sim.cluster.oracle import Tree, write_tree
+from sim.faults import AnyFault, Isolation, Kill, StreamsBlocked
+from sim.faults.injection.injector import FaultInjector
 from sim.scenarios.helpers.versions import make_versions
 from tests.node.harness import (
     DATA_DIR,
@@ -463,6 +465,86 @@ def test_import_succeeds_when_patch_exceeds_quota() -> None:
         assert get_used_bytes(world, "n0") == 2 * SIZE
 
     run_in_cluster(test, store=StoreConfig(min_free="0%"))
+
+
+# Outages
+
+
+async def inject_during_patch(world: SimCluster, fault: AnyFault) -> None:
+    """Inject `fault` once n1 has a part of a patch from n0."""
+    world.node("n0").services.limits.upload.set_rate(MAX_PATCH_BYTES // 10, trio.current_time())
+    while not world.node("n1").metrics.value("patch_received_bytes"):  # noqa: ASYNC110 (no event)
+        await trio.sleep(0.001)
+    await FaultInjector(world).inject(fault)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("node", ["n0", "n1"])
+@pytest.mark.parametrize("outage_s", [9, 25, 230])
+def test_export_keeps_patch_when_link_is_lost(node: str, outage_s: float) -> None:
+    async def test(world: SimCluster) -> None:
+        await seed(world)
+        await publish(world, 1)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(inject_during_patch, world, Isolation(node=node, for_s=outage_s))
+            result = await world.export("n1", "model", timeout_s=outage_s + 3 * STALL_TIMEOUT_S)
+        assert result.network_bytes < MAX_PATCH_BYTES
+
+    run_in_cluster(test)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault_type", [Isolation, StreamsBlocked])
+def test_export_keeps_patch_when_outage_precedes_its_first_byte(
+    fault_type: type[Isolation | StreamsBlocked],
+) -> None:
+    async def test(world: SimCluster) -> None:
+        await seed(world)
+        await publish(world, 1)
+        await FaultInjector(world).inject(fault_type(node="n0", for_s=25))
+        assert await export(world) < MAX_PATCH_BYTES
+
+    run_in_cluster(test)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("timeout_s", "error", "expected_s"), [(600, NodeUnreachable, 300), (80, TimedOut, 80)]
+)
+def test_export_fails_and_names_holder_of_patch_that_never_returns(
+    timeout_s: float, error: type[Exception], expected_s: float
+) -> None:
+    async def test(world: SimCluster) -> None:
+        await seed(world)
+        await publish(world, 1)
+        started_at = trio.current_time()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(inject_during_patch, world, Kill(node="n0"))
+            with pytest.raises(error, match="n0"):
+                await world.export("n1", "model", timeout_s=timeout_s)
+        assert expected_s - 1 < trio.current_time() - started_at < expected_s + 20
+
+    run_in_cluster(test, nodes=2)
+
+
+@pytest.mark.slow
+def test_export_downloads_whole_version_when_other_holder_ends_outage() -> None:
+    async def test(world: SimCluster) -> None:
+        await seed(world)
+        await publish(world, 1)
+        await export(world, "n2")
+        await world.stop("n2")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(partial(world.export, "n1", "model", timeout_s=600))
+            await inject_during_patch(world, Kill(node="n0"))
+            await trio.sleep(100)
+            assert not count_failures(world, "unavailable")
+            await world.start("n2")
+            returned_at = trio.current_time()
+        assert trio.current_time() - returned_at < 4 * STALL_TIMEOUT_S
+        assert count_failures(world, "unavailable") == 1
+
+    run_in_cluster(test, nodes=5)
 
 
 # Whether a patch is used
