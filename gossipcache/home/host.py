@@ -57,6 +57,11 @@ def get_host_name() -> str:
     return re.sub(r"[^a-z0-9._-]", "_", os.uname().nodename.lower())
 
 
+def read_boot_id() -> str:
+    """Return an id that changes with each boot, or an empty one if `/proc` is missing."""
+    return _read_text(Path("/proc/sys/kernel/random/boot_id")).strip()
+
+
 def identify_process(pid: int) -> ProcessIdentity:
     """Return the identity of the process that has `pid` in the caller's namespace."""
     # The start time is field 22 in proc_pid_stat(5). Field 2, the command, may contain anything.
@@ -64,7 +69,7 @@ def identify_process(pid: int) -> ProcessIdentity:
     return ProcessIdentity(
         pid=pid,
         host=get_host_name(),
-        boot_id=_read_text(Path("/proc/sys/kernel/random/boot_id")).strip(),
+        boot_id=read_boot_id(),
         uts_namespace=_read_namespace("uts"),
         pid_namespace=_read_namespace("pid"),
         start_ticks=fields[19] if fields else "",

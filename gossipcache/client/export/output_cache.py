@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from gossipcache.client.export.delete_guard import DeleteGuard
 from gossipcache.files.known_files import KnownFiles
-from gossipcache.files.stat_cache import StatCache
+from gossipcache.files.stat_cache import CachedFile, StatCache
 from gossipcache.files.stat_cache_files import StatCacheFile
 from gossipcache.home.directory import Home
 from gossipcache.requests import ExportRequest
@@ -54,15 +54,23 @@ class OutputStatCache:
             self.known.update_ctimes([self._name], lambda _: OsDisk().stat(self._request.path))
 
     def save(self) -> None:
-        """Sync the files that we have got to know, and then save the cache."""
-        output, path_filter = self._request.path, self._request.path_filter
+        """Sync the large files that we have got to know, and then save the cache."""
+        output, saved = self._request.path, self._saved
         self.known.sync(OsDisk(), output if self._is_tree else output.parent)
-        files = dict(self.known.build_cache().files)
-        for path, file in self._saved.files.items():
-            # The export has not touched the files that its patterns leave out.
-            if not (
-                path in files or path_filter.is_selected(decode_path(path), is_directory=False)
-            ):
-                files[path] = file
-        if self._is_tree or files or self._saved.files:
-            self._file.save(replace(self._saved, files=files))
+        cache = self.known.build_cache()
+        files = self._select_untouched(saved.files) | cache.files
+        unsynced = cache.unsynced_files
+        if saved.boot_id == cache.boot_id:
+            unsynced = self._select_untouched(saved.unsynced_files) | unsynced
+        if self._is_tree or files or unsynced or saved.files or saved.unsynced_files:
+            self._file.save(
+                replace(saved, files=files, unsynced_files=unsynced, boot_id=cache.boot_id)
+            )
+
+    def _select_untouched(self, files: dict[bytes, CachedFile]) -> dict[bytes, CachedFile]:
+        """Return the files that the export's patterns leave out."""
+        return {
+            path: file
+            for path, file in files.items()
+            if not self._request.path_filter.is_selected(decode_path(path), is_directory=False)
+        }

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from gossipcache import send
 from gossipcache.errors import Conflict, GossipcacheError, IntegrityError, NoSpace
+from gossipcache.files import known_files
 from gossipcache.files.atomic_write import StagedOutput
 from gossipcache.files.stat_cache import CLOCK_TICK_NS
 from gossipcache.model.path_filter import ALL_PATHS
@@ -31,6 +32,7 @@ from gossipcache.ssh.messages import Compare, PartFile, Prepare
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.filesystem import BytesFile
 from tests.fakes.hosts import FakeHosts, count_changes, create_files, describe, once_in_state
+from tests.fakes.power_failure import lose_unsynced_file
 
 DATA = b"new"
 LISTING = encode_listing(
@@ -124,7 +126,7 @@ def test_output_has_no_digest_for_unreadable_file(
         assert output.take_inventory().digests == {}
 
 
-def test_output_remembers_only_files_that_it_has_synced(
+def test_output_syncs_large_file_before_remembering_it(
     old_model: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cache_file = locate_digest_cache("output", old_model)
@@ -134,10 +136,20 @@ def test_output_remembers_only_files_that_it_has_synced(
         synced.extend((PurePath(path), cache_file.load().files) for path in paths)
 
     monkeypatch.setattr(OsDisk, "sync_all", record)
+    monkeypatch.setattr(known_files, "MIN_SYNCED_BYTES", len(DATA))
     with open_output(old_model) as output:
         output.take_inventory()
     assert synced == [(old_model / "file", {})]
     assert list(cache_file.load().files) == [b"model/file"]
+
+
+def test_output_reads_file_that_power_failure_has_zeroed(old_model: Path) -> None:
+    with open_output(old_model) as output:
+        output.take_inventory()
+    lose_unsynced_file(locate_digest_cache("output", old_model), old_model.parent, "model/file")
+    with open_output(old_model) as output:
+        digests = output.take_inventory().digests
+    assert list(digests.values()) == [blake3(bytes(len(DATA))).digest()]
 
 
 @pytest.mark.slow
