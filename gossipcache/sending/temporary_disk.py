@@ -44,9 +44,7 @@ class TemporaryDisk(OsDisk):
         with self._outputs_lock:
             if path in self._outputs:
                 return self._open_output(*self._outputs[path])
-            file = super().open(path, mode)
-        file.enable_write_behind()  # A download becomes an output, whose sync the user waits for.
-        return file
+            return super().open(path, mode)
 
     def _open_output(self, path: PurePath, expected: FileStat) -> DiskFile:
         file = super().open(path, "read")

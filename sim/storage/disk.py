@@ -194,16 +194,6 @@ class SimDisk(Volume):
         """Make the entries of the directory at `path` durable."""
         self.sync(self._lookup_dir(path))
 
-    def sync_file_system(self, path: PurePath) -> None:
-        """Sync every file and directory."""
-        pending = [self._lookup(PurePath(path.anchor))]
-        while pending:
-            inode = pending.pop()
-            if isinstance(inode, DirInode):
-                pending += inode.entries.values()
-            if isinstance(inode, FileInode | DirInode):
-                self.sync(inode)
-
     def sync_all(self, paths: Iterable[PurePath | str]) -> None:
         """Sync each of `paths` in turn."""
         for path in paths:

@@ -8,12 +8,13 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path, PurePath
 from threading import Barrier
+from unittest.mock import patch
 
 import pytest
 
 from gossipcache.errors import IntegrityError
-from gossipcache.system.disk import OsDisk
-from gossipcache.system.filesystem import DirHandle, Disk, DiskFile
+from gossipcache.system.disk import WRITE_BEHIND_BYTES, OsDisk, OsFile
+from gossipcache.system.filesystem import MAX_SEPARATE_SYNCS, DirHandle, Disk, DiskFile
 from sim.storage.disk import SimDisk
 
 
@@ -395,7 +396,6 @@ def test_write_new_creates_complete_file(disk: Disk, home: PurePath) -> None:
         assert (written.size, written.mode, written.mtime_ns) == (7, 0o666, 10**9)
         with pytest.raises(FileExistsError):
             directory.write_new("a", 0o666, b"", None)
-    disk.sync_file_system(home / "a")
 
 
 def test_sync_all_accepts_files_and_directories(disk: Disk, home: PurePath) -> None:
@@ -403,6 +403,7 @@ def test_sync_all_accepts_files_and_directories(disk: Disk, home: PurePath) -> N
     put(disk, home / "b", b"2")
     disk.sync_all([home / "a", home / "b", home])
     disk.sync_all([home / "a", home / "b", home] * 4)
+    disk.sync_all([home / "a"] * (MAX_SEPARATE_SYNCS + 1))
     disk.sync_all([])
     with pytest.raises(FileNotFoundError):
         disk.sync_all([home / "none"])
@@ -420,6 +421,34 @@ def test_sync_all_syncs_files_concurrently(tmp_path: Path, monkeypatch: pytest.M
 
     monkeypatch.setattr(os, "fsync", fsync_at_barrier)
     disk.sync_all(paths)
+
+
+def test_sync_all_syncs_each_of_many_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    paths = [tmp_path / str(number) for number in range(50)]
+    for path in paths:
+        path.touch()
+    synced: list[int] = []
+    monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append(os.fstat(descriptor).st_ino))
+    OsDisk().sync_all(paths)
+    assert sorted(synced) == sorted(path.stat().st_ino for path in paths)
+
+
+@pytest.mark.slow
+def test_write_behind_covers_copy_and_its_last_bytes(tmp_path: Path) -> None:
+    disk = OsDisk()
+    put(disk, tmp_path / "source", b"x" * WRITE_BEHIND_BYTES)
+    with (
+        patch.object(
+            OsFile, "start_writeback", autospec=True, side_effect=OsFile.start_writeback
+        ) as start_writeback,
+        closing(disk.open(tmp_path / "source", "read")) as source,
+        closing(disk.open(tmp_path / "copy", "create")) as copy,
+    ):
+        copy.enable_write_behind()
+        copy.copy_from(source, 0, WRITE_BEHIND_BYTES, 0)
+        copy.write_at(WRITE_BEHIND_BYTES, b"end")
+        assert start_writeback.call_count == 1
+    assert start_writeback.call_count == 2
 
 
 def test_sync_all_error_includes_file_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,6 +6,8 @@ import filecmp
 import math
 import os
 import socket
+import subprocess
+import sys
 import tempfile
 import time
 from collections import Counter
@@ -172,3 +174,40 @@ def test_export_stays_within_costs(nodes: list[Node], tmp_path: Path, kind: Kind
         if any(value > limit for value, limit in zip(cost, limits, strict=True)):
             excessive[state] = cost
     assert not excessive
+
+
+LOG_SYNCFS = """\
+import sys
+def log(event, arguments):
+    if event == "ctypes.dlsym" and arguments[1] in ("syncfs", "sync_file_range"):
+        with open({path!r}, "a") as file:
+            print(arguments[1], file=file)
+sys.addaudithook(log)
+"""
+"""A `sitecustomize` module that logs a process's first call of each of these functions."""
+
+
+def test_export_of_dozens_of_files_calls_no_syncfs(tmp_path: Path) -> None:
+    model, output, log = tmp_path / "model", tmp_path / "output", tmp_path / "calls"
+    model.mkdir()
+    (tmp_path / "sitecustomize.py").write_text(LOG_SYNCFS.format(path=str(log)))
+    with create_cluster(tmp_path) as cluster:
+        source, host = cluster.start(2)
+        host.environment = {**host.environment, "PYTHONPATH": str(tmp_path)}
+        host.use_fork_server = False
+        host.kill()
+        cluster.restart(host)
+        command = [sys.executable, "-m", "gossipcache", "--home", str(host.home.path), "export"]
+        for _first_export_and_update in range(2):
+            for number in range(36):
+                random_file(model / str(number), 2**21 if number % 3 == 0 else 2**10)
+            source.import_file(model, "model", replace=True)
+            subprocess.run(
+                [*command, "model", output, "--delete"],
+                env={**os.environ, **host.environment},
+                check=True,
+            )
+            host.verify()  # The node syncs its copy after the export.
+    calls = log.read_text().split()
+    assert calls.count("syncfs") == 0
+    assert calls.count("sync_file_range") >= 2, "the hook has missed the client or the node"

@@ -316,7 +316,7 @@ class ContentFiles:
     ) -> None:
         """Make the files of `blobs` durable, along with their sidecars and directory entries.
 
-        `skipped` lists segments that are durable. Syncing many files flushes the whole disk.
+        `skipped` lists segments that are durable. Syncing hundreds of files flushes the whole disk.
         """
         numbers = dict.fromkeys(blob.location.file_number for blob in blobs)
         segments = dict.fromkeys(item.file_number for blob in blobs for item in blob.segments)
