@@ -275,7 +275,8 @@ def _select_entries(reader: TaskReader, path_filter: PathFilter) -> Listing:
         is_directory = isinstance(entry, DirectoryEntry)
         return path_filter.is_selected(decode_path(entry.path), is_directory=is_directory)
 
-    return build_listing(filter(is_selected, reader.entries), reader.private_directories)
+    entries = filter(is_selected, reader.entries) if path_filter.has_patterns else reader.entries
+    return build_listing(entries, reader.private_directories)
 
 
 def _describe_selection(reader: TaskReader, listing: Listing, listing_size: int) -> FetchResult:
