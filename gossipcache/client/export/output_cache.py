@@ -69,6 +69,8 @@ class OutputStatCache:
 
     def _select_untouched(self, files: dict[bytes, CachedFile]) -> dict[bytes, CachedFile]:
         """Return the files that the export's patterns leave out."""
+        if not self._request.path_filter.has_patterns:
+            return {}
         return {
             path: file
             for path, file in files.items()

@@ -24,7 +24,7 @@ from gossipcache.client.export.plan import SPACE_MARGIN_BYTES
 from gossipcache.errors import IntegrityError
 from gossipcache.files.output_checker import OutputChecker
 from gossipcache.model.results import DownloadSource, FetchResult, ProgressCallback
-from gossipcache.protocol.listing import decode_listing
+from gossipcache.protocol.listing import Listing, decode_listing
 from gossipcache.protocol.outline import Outline
 from gossipcache.requests import MAX_RANGES, ExportRequest, OutlineRequest, RangesRequest
 from gossipcache.system.chunks import CHUNK_BYTES, read_chunks
@@ -112,7 +112,8 @@ class RangeFetcher:
     def copy_selection(self, scratch: OsFile) -> FetchResult:
         """Write all selected files to the empty file `scratch`, verify them, and describe it."""
         outline = self.fetch_outline(scratch.stat().device)
-        result, files = outline.result, list(list_files(outline, Path(self._request.path)))
+        result, listing = outline.result, decode_listing(outline.listing)
+        files = list(list_files(outline, listing, Path(self._request.path)))
         scratch.truncate(result.size)
         self.copy_ranges(outline, list_ranges(files), scratch, may_evict=False)
         if result.listing_size:
@@ -131,10 +132,10 @@ def measure_free_bytes(location: Path | int) -> int:
     return space.f_bavail * space.f_frsize
 
 
-def list_files(outline: Outline, output: Path) -> Iterator[SelectedFile]:
-    """Yield the selected files that are not empty."""
+def list_files(outline: Outline, listing: Listing, output: Path) -> Iterator[SelectedFile]:
+    """Yield the selected files that are not empty. `listing` is that of `outline`, decoded."""
     listing_size = outline.result.listing_size
-    located = decode_listing(outline.listing).locate_files(listing_size, 0)
+    located = listing.locate_files(listing_size, 0)
     for (entry, start), blob_offset in zip(located, outline.blob_offsets, strict=True):
         if entry.size:
             name = entry.path if listing_size else b""
