@@ -32,6 +32,7 @@ class Reconnector:
         self._waited_s = 0.0
         self._counted_until = trio.current_time()
         self._delay_s = MIN_DELAY_S
+        self._first_error: GossipcacheError | None = None
 
     def record_progress(self, done_bytes: int) -> None:
         """Start afresh if the transfer has got further than ever. A rerun starts counting at 0."""
@@ -39,6 +40,7 @@ class Reconnector:
             self._peak_bytes = done_bytes
             self._waited_s, self._delay_s = 0.0, MIN_DELAY_S
             self._counted_until = trio.current_time()
+            self._first_error = None
 
     def is_outage(self, error: Exception) -> bool:
         """Return whether content has begun to move, and `error` may pass by itself."""
@@ -57,12 +59,12 @@ class Reconnector:
         # No failing login takes longer. The rest went into hashing or syncing, on a working link.
         self._waited_s += min(now - self._counted_until, START_TIMEOUT_S + MAX_DELAY_S)
         self._counted_until = now
+        first = self._first_error or error  # The later ones may be only its consequences.
         if self._waited_s >= self._timeout_s:
-            raise TimedOut(
-                f"no progress for {self._timeout_s:g} s: {error.message}",
-                "run the same command again to resume",
-            ) from error
-        if self._delay_s == MIN_DELAY_S:
+            message = f"no progress for {self._timeout_s:g} s: {first.message}"
+            raise TimedOut(message, first.hint) from error
+        if self._first_error is None:
+            self._first_error = error
             cause = error.message.rstrip(".")
             self._warn(f"{self._name}: {cause}; reconnecting for up to {self._timeout_s:g} s")
         await trio.sleep(min(self._delay_s, self._timeout_s - self._waited_s))

@@ -42,6 +42,15 @@ async def test_reconnector_gives_up_unless_the_transfer_gets_further(
     assert (trio.current_time(), len(warnings)) == (2 * limit_s, 2)
 
 
+async def test_reconnector_gives_up_with_the_first_cause(autojump_clock: MockClock) -> None:
+    reconnector = Reconnector("gpu2", SshOptions(timeout_s=1), print)
+    first = NodeUnreachable("the sender is out of reach", "open the firewall")
+    await reconnector.wait(first)
+    with pytest.raises(TimedOut, match=first.message) as caught:
+        await reconnector.wait(LOST)
+    assert caught.value.hint == first.hint
+
+
 @pytest.mark.parametrize("use_slurm", [False, True])
 async def test_only_a_lost_ssh_connection_after_progress_is_an_outage(use_slurm: bool) -> None:
     reconnector = Reconnector("gpu2", SshOptions(use_slurm=use_slurm), print)

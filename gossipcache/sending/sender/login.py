@@ -29,6 +29,7 @@ class Host(HostRow):
     Attributes:
         login: The latest one.
         has_discarded: Whether it has started over without its partial download.
+        has_reached_swarm: Whether the swarm has ever carried data to it.
         stream_bytes: The content that has been streamed.
         wire_bytes: The same after compression.
     """
@@ -44,9 +45,16 @@ class Host(HostRow):
         self.reconnector = reconnector
         self.login: Login | None = None
         self.has_discarded = False
+        self.has_reached_swarm = False
         self.stream_bytes = 0
         self.wire_bytes = 0
         self.cancel_scope = trio.CancelScope()
+
+    @property
+    def is_firewalled(self) -> bool:
+        """Whether it has given up on a swarm that never reached it. Only its SSH has worked."""
+        has_given_up = self.login is not None and self.login.has_failed_in_swarm
+        return has_given_up and not self.has_reached_swarm
 
     def count_streamed(self, size_bytes: int, wire_bytes: int) -> None:
         self.stream_bytes += size_bytes
@@ -95,6 +103,11 @@ class Login:
         if self._is_streaming:
             return not self._pending_count
         return not self._has_plan or self._host.status.state == "hashing"
+
+    @property
+    def has_failed_in_swarm(self) -> bool:
+        """Whether the host has started its node, and has then reported an error."""
+        return self.traffic is not None and self._connection.has_reported_failure
 
     async def send(self, message: messages.PlainMessage) -> None:
         self._record_sent(message)
@@ -165,6 +178,8 @@ class Login:
                     # It may need only some files of a pack.
                     host.update(done_bytes=min(report.done_bytes, host.status.total_bytes))
                     host.reconnector.record_progress(host.status.done_bytes)
+                    if self.traffic is not None and report.done_bytes:
+                        host.has_reached_swarm = True
                     if self._is_streaming:
                         await self._add_answer.send(report)
                 case messages.Discarded() if not host.has_discarded:
