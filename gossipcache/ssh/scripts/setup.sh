@@ -3,7 +3,7 @@
 set -e
 # The caches would be in the home, which may be full.
 export PATH="$PATH:$HOME/.local/bin" UV_NO_WRAP=1 UV_NO_CACHE=1 PIP_NO_CACHE_DIR=1
-set -- --quiet --only-binary :all: --requirement requirements.txt --constraint constraints.txt
+set -- --quiet --only-binary :all: --requirement requirements.txt
 
 # install.sh reads this exit status.
 no_space=103
@@ -27,9 +27,11 @@ else
         bin/python -I -m pip install --disable-pip-version-check --no-compile "$@"
     }
 fi
-if ! log=$(install_packages "$@" 2>&1); then
+# Our versions may not exist for the host's Python. Then any that pyproject.toml allows will do.
+if ! log=$(install_packages "$@" --constraint constraints.txt 2>&1) &&
+    ! log=$(install_packages "$@" 2>&1); then
     echo "$log" | grep -m 1 -e 'No space left' -e 'quota exceeded' && exit $no_space
-    # If pip finds no version at all, it blames a conflict with our constraints.
+    # pip says the same whether the index lacks a version or is out of reach.
     if PIP_RETRIES=0 install_packages --dry-run --no-deps trio >/dev/null 2>&1; then
         # The last line of pip is only a link to its manual.
         cause=$(echo "$log" | grep -m 1 ^ERROR || echo "$log" | tail -n 1)
