@@ -12,7 +12,11 @@ GC_THRESHOLD = 100_000
 def main() -> int:
     """Set up the process, run a command and return its exit code."""
     if not _is_supported_platform():
-        sys.stderr.write("error: unsupported operating system: gossipcache requires Linux\n")
+        sys.stderr.write(
+            "error: unsupported operating system: gossipcache requires Linux\n"
+            "hint: install it on one of your Linux machines, log in with 'ssh HOST', and run the"
+            " command there; rsync can carry files between that machine and this one\n"
+        )
         return 1
     # Imports, including those of each command, create many objects but no garbage, and the OS
     # reclaims whatever is left at exit. Skipping those collections saves about an eighth of a short

@@ -258,10 +258,10 @@ def test_safety_flag_is_in_help_of_every_command_that_takes_it(run: RunCli, flag
 @pytest.mark.parametrize(
     "setup", ["sys.platform = 'darwin'", "sys.modules['fcntl'] = None", "del os.O_PATH"]
 )
-def test_unsupported_platform_prints_one_line(setup: str) -> None:
+def test_unsupported_platform_prints_error_and_hint(setup: str) -> None:
     code = f"import os, sys; from gossipcache.__main__ import main; {setup}; sys.exit(main())"
     process = subprocess.run(
         [sys.executable, "-c", code, "--help"], capture_output=True, text=True, check=False
     )
     assert (process.returncode, process.stdout) == (1, "")
-    assert re.fullmatch(r"error: .*Linux\n", process.stderr)
+    assert re.fullmatch(r"error: .*Linux\nhint: .*ssh.*\n", process.stderr)
