@@ -30,8 +30,9 @@ def register_scratch(home: Home, path: PurePath) -> Iterator[str]:
     with ExitStack() as stack:
         with suppress(GossipcacheError, OSError):  # A full or missing home must not stop us.
             remove_abandoned_scratch(root)
-            stack.enter_context(FileLock(note)).acquire(0)
+            lock = stack.enter_context(FileLock(note))
             stack.callback(note.unlink, missing_ok=True)
+            lock.acquire(0)
             note.write_bytes(os.fsencode(os.path.abspath(path)))
         yield token
 

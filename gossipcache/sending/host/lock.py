@@ -2,12 +2,16 @@
 
 The lock is flock(2) on `DIR/.NAME.gossipcache-lock`, so it ends with its process. The file
 describes its holder. We write only to a file that we have just created, as any other may be a link.
+
+Without flock(2), we cannot tell whether a holder lives. We then take over every file, except that
+of another host of our own run.
 """
 
 from __future__ import annotations
 
 import errno
 import fcntl
+import time
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from stat import S_IRUSR, S_IWGRP, S_IWOTH
@@ -18,6 +22,9 @@ from gossipcache.errors import NoSpace
 from gossipcache.files.reserved_names import LOCK_SUFFIX, derive_reserved_name
 from gossipcache.ssh.messages import MAX_TEXT_CHARS
 from gossipcache.system.disk import OsDisk, OsFile
+
+_NO_FLOCK_ERRNOS = (errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP, 524)
+"""The last is the kernel's own ENOTSUPP, which some drivers let out."""
 
 
 class LockHolder(msgspec.Struct, frozen=True):
@@ -36,6 +43,7 @@ class OutputLock:
         self._name = derive_reserved_name(name, LOCK_SUFFIX)
         self._directory = OsDisk().open_dir(directory)
         self._file: OsFile | None = None
+        self.has_flock = True
 
     def try_acquire(self, holder: LockHolder) -> bool:
         """Take the lock and return True, unless a living process has it."""
@@ -43,20 +51,21 @@ class OutputLock:
             try:
                 self._create(holder)
             except FileExistsError:
-                if not self._take_over():
+                if not self._take_over(holder):
                     return False
         return True
 
     def _create(self, holder: LockHolder) -> None:
         file = self._directory.create(self._name, 0o644)
+        with suppress(NoSpace):
+            file.write_at(0, msgspec.json.encode(holder))
+            OsDisk().duplicate(file).close()  # NFS and rclone pass a file on only at a close.
         if not self._try_lock(file):  # A rival has taken it for a dead command's, and removes it.
             file.close()
             return
         self._file = file
-        with suppress(NoSpace):
-            file.write_at(0, msgspec.json.encode(holder))
 
-    def _take_over(self) -> bool:
+    def _take_over(self, own: LockHolder) -> bool:
         """Remove the file of a dead command, or else hold it. Return False if it is in use."""
         found = self._directory.stat(self._name)
         if found is None:
@@ -66,6 +75,9 @@ class OutputLock:
         with suppress(FileNotFoundError), ExitStack() as stack:
             file = stack.enter_context(closing(self._open_existing()))
             if not self._try_lock(file):
+                return False
+            holder = None if self.has_flock else self.read_holder()
+            if holder and holder != own and holder.run_id == own.run_id:
                 return False
             try:
                 self._directory.remove(self._name)
@@ -84,6 +96,11 @@ class OutputLock:
             _flock(file.fileno())
         except BlockingIOError:
             return False
+        except OSError as error:
+            if error.errno not in _NO_FLOCK_ERRNOS:
+                raise
+            self.has_flock = False
+            time.sleep(0.1)  # A host that has come with us is describing itself, or taking over.
         # A holder removes the file before it lets go, so we may have locked one without a name.
         found = self._directory.stat(self._name)
         return found is not None and found.file_id == file.stat().file_id

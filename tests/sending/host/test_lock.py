@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -86,3 +87,23 @@ def test_lock_of_another_user_blocks_only_while_that_command_lives(tmp_path: Pat
             assert ours.try_acquire(LockHolder())
         finally:
             os.seteuid(0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("code", [errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP, 524])
+def test_lock_keeps_out_only_its_own_run_when_there_is_no_flock(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int
+) -> None:
+    def refuse(*_args: object) -> None:
+        raise OSError(code, os.strerror(code))
+
+    monkeypatch.setattr("fcntl.flock", refuse)
+    (tmp_path / LOCK_NAME).write_text('{"sender": "bob", "run_id": "killed run"}')
+    with (
+        closing(OutputLock(tmp_path, "model")) as first,
+        closing(OutputLock(tmp_path, "model")) as second,
+    ):
+        assert first.try_acquire(ALICE)
+        assert not first.has_flock
+        assert not second.try_acquire(LockHolder(ALICE.sender, ALICE.run_id, index=1))
+    assert os.listdir(tmp_path) == []
