@@ -11,6 +11,7 @@ INCOMPLETE_DIGEST_WARNING = (
     "nothing checks the content against its name: a sha256: name is a digest only if it has exactly"
     " 64 hex digits"
 )
+NOT_PRIVATE_WARNING = "cannot keep files private: the output's file system stores no modes"
 OPEN_PORT_WARNING = (
     "local users can join this node and replace its files, because it has no cluster"
 )

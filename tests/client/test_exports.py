@@ -19,7 +19,15 @@ from gossipcache.client.api import ControlClient
 from gossipcache.client.cache import Cache
 from gossipcache.client.export import writer
 from gossipcache.client.export.command import export
-from gossipcache.errors import Conflict, IntegrityError, NoSpace, NotFound, NotPermitted, UsageError
+from gossipcache.errors import (
+    Conflict,
+    IntegrityError,
+    NoSpace,
+    NotFound,
+    NotPermitted,
+    PartialFailure,
+    UsageError,
+)
 from gossipcache.home.directory import Home
 from gossipcache.model.results import ExportResult
 from gossipcache.requests import ExportRequest, TaskQuery
@@ -167,9 +175,12 @@ def test_export_works_on_file_system_without_modes_or_links(
     with monkeypatch.context() as patch:
         patch.setattr(os, "symlink", symlink)
         store_tree(daemon, a=b"1")
-    with pytest.raises(NotPermitted, match="symlinks"):
-        export_to(daemon, output_dir / "tree")
-    assert os.listdir(output_dir) == ["out"]
+    for _ in range(2):
+        with pytest.raises(PartialFailure) as caught:
+            export_to(daemon, output_dir / "tree")
+        assert len(caught.value.failures) == 1
+    assert (output_dir / "tree/a").read_bytes() == b"1"
+    assert sorted(os.listdir(output_dir)) == ["out", "tree"]
 
 
 @pytest.mark.slow
