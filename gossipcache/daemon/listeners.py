@@ -17,7 +17,7 @@ import trio
 from gossipcache.daemon.api import ControlApi
 from gossipcache.daemon.token_file import TokenFile
 from gossipcache.errors import NotFound, UsageError
-from gossipcache.home.directory import Home, short_socket_path
+from gossipcache.home.directory import Home, short_socket_path, suggest_moving_home
 from gossipcache.httpd.cross_site import check_host, check_same_origin
 from gossipcache.httpd.exchange import Exchange
 from gossipcache.httpd.server import HttpServer
@@ -75,7 +75,9 @@ class ControlServer:
                     await self._start_unix_server(
                         nursery, _listen_on_shared_socket(shared), "user", max_per_user
                     )
-                private = _listen_unix(self._home.prepare_control_path(), PRIVATE_SOCKET_MODE)
+                path = self._home.prepare_control_path()
+                with suggest_moving_home("create the socket", path):
+                    private = _listen_unix(path, PRIVATE_SOCKET_MODE)
                 await self._start_unix_server(nursery, private, "admin", max_connections)
                 task_status.started()
         finally:

@@ -56,6 +56,7 @@ MAX_SOCKET_PATH_BYTES = 100
 _PER_HOST_PREFIX = "host-"
 _OTHER_HOME_HINT = "use `home` to choose a different directory"
 _MOUNT_HINT = f"check that its disk is mounted, or {_OTHER_HOME_HINT}"
+_MOVE_HINT = f"move the home to a local disk and leave a symlink, or {_OTHER_HOME_HINT}"
 _OWN_HOME_HINT = "use `home` to choose a directory that you own, or run the command as its owner"
 NODE_LOCK_TIMEOUT_S = 0.2
 """How long a starting node waits for the lock, because `Home.is_locked` also holds it briefly."""
@@ -164,7 +165,8 @@ class Home:
 
         Raises:
             NodeUnreachable: See `check_available`.
-            NotPermitted: If the directory belongs to another user or is not a home.
+            NotPermitted: If the directory belongs to another user or is not a home, or if its
+                file system squashes root.
             NoSpace: If the disk is full.
             UnsupportedVersion: If a newer release created it.
             UsageError: If the path is not a directory.
@@ -208,6 +210,14 @@ class Home:
                 f"cannot initialize {self.path}: the file system is read-only",
                 "use `home` to choose a writable directory; only config.toml may be read-only",
             ) from error
+        # The owner of this file tells root whose home this is. If we left it, the next command
+        # would blame another user.
+        if os.geteuid() == 0 and self._version_path.stat().st_uid != 0:
+            self._version_path.unlink()
+            raise NotPermitted(
+                f"cannot use the home directory {self.path}: its file system squashes root",
+                _MOVE_HINT,
+            )
 
     def check_version(self) -> None:
         """Raise `UnsupportedVersion` if a newer release created the home."""
@@ -371,7 +381,9 @@ class Home:
     def lock_node(self) -> Iterator[None]:
         """Lock the home for the lifetime of a node, or raise `HomeInUse`."""
         with FileLock(self._lock_path) as lock:
-            if not lock.acquire(NODE_LOCK_TIMEOUT_S):
+            with suggest_moving_home("lock", self._lock_path):
+                is_acquired = lock.acquire(NODE_LOCK_TIMEOUT_S)
+            if not is_acquired:
                 self.check_not_used_by_other_host()
                 running = self.read_running_node()
                 holder = f"process {running.pid}" if running else "another process"
@@ -408,8 +420,9 @@ class Home:
         """Return whether a node process currently holds the lock on this directory."""
         if not self._lock_path.exists():
             return False
-        with FileLock(self._lock_path) as lock:
+        with FileLock(self._lock_path) as lock, suppress(OSError):
             return not lock.acquire(0.0, shared=True)  # Shared, so that checks do not collide.
+        return False  # The file system has no locks, so no node can have started.
 
     def wait_until_unlocked(self, timeout_s: float) -> bool:
         """Wait until the node lock is released, and return False on timeout."""
@@ -513,8 +526,9 @@ def _hold_command_lock(
 ) -> Iterator[None]:
     """Hold the lock at `path`, or raise `TimedOut` if another process holds it for too long."""
     with FileLock(path) as lock:
-        if not lock.acquire(COMMAND_LOCK_TIMEOUT_S):
-            raise TimedOut(message, hint)
+        with suggest_moving_home("lock", path):
+            if not lock.acquire(COMMAND_LOCK_TIMEOUT_S):
+                raise TimedOut(message, hint)
         yield
 
 
@@ -786,6 +800,16 @@ def read_key_seed(path: Path, hint: str) -> bytes:
     raise IntegrityError(f"invalid key file: {path}", hint)
 
 
+@contextmanager
+def suggest_moving_home(verb: str, path: Path) -> Iterator[None]:
+    """Translate the `OSError` of a home whose file system cannot hold a lock or a socket."""
+    try:
+        yield
+    except OSError as error:
+        kind = type(from_os_error(error))
+        raise kind(f"cannot {verb} {path}: {error.strerror}", _MOVE_HINT) from error
+
+
 class FileLock:
     """An flock(2) lock that is released when the `with` block or the process exits.
 
@@ -795,6 +819,7 @@ class FileLock:
     """
 
     def __init__(self, path: Path) -> None:
+        self._path = path
         make_private_directories(path.parent)
         while True:
             fork_count = get_fork_count()
@@ -822,6 +847,9 @@ class FileLock:
                 if time.monotonic() >= deadline:
                     return False
                 time.sleep(0.02)
+            except OSError as error:
+                error.filename = str(self._path)
+                raise
 
     def refers_to(self, path: Path) -> bool:
         """Return whether `path` still refers to the file that this lock has open."""
