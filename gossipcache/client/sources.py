@@ -74,6 +74,7 @@ class ImportSource(NamedTuple):
             try:
                 yield from iter(partial(file.read, READ_CHUNK_BYTES), b"")
             except OSError as error:
+                error.filename = str(self.path)
                 raise from_os_error(error) from error
 
 

@@ -86,11 +86,15 @@ def export_to_stream(
     descriptor = open_output_stream(target, overwrite=request.overwrite)
     if descriptor is None:
         raise _make_replaced_error(target)
-    with open(descriptor, "wb") as file:
-        download = _write_content(client, file, request, on_progress)
-        if request.sync and stat.S_ISBLK(os.fstat(descriptor).st_mode):
-            file.flush()
-            os.fsync(descriptor)
+    try:
+        with open(descriptor, "wb") as file:
+            download = _write_content(client, file, request, on_progress)
+            if request.sync and stat.S_ISBLK(os.fstat(descriptor).st_mode):
+                file.flush()
+                os.fsync(descriptor)
+    except OSError as error:
+        error.filename = error.filename or ("stdout" if target == "-" else target)
+        raise
     return ExportResult.from_download(download, target, [FileChange("added", target)])
 
 

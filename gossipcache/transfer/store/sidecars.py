@@ -13,7 +13,7 @@ from contextlib import closing, suppress
 
 import msgspec
 
-from gossipcache.errors import GossipcacheError, IntegrityError
+from gossipcache.errors import GossipcacheError, IntegrityError, from_os_error
 from gossipcache.model.ids import TaskId
 from gossipcache.protocol.codec import decode
 from gossipcache.protocol.manifest import Manifest
@@ -21,7 +21,7 @@ from gossipcache.system.filesystem import Disk, OpenMode, write_file_atomically
 from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.files import ContentFiles
-from gossipcache.transfer.store.integrity import compute_tree, make_corruption_error
+from gossipcache.transfer.store.integrity import REPAIR_HINT, compute_tree, make_corruption_error
 from gossipcache.transfer.store.rows import Blob, Location, Reference, ReferenceState, Segment
 
 MIN_COMPACTED_SIDECAR_BYTES = 256 * 1024
@@ -101,7 +101,7 @@ class Sidecars:
                 if tree.root == blob.info.root:
                     return tree
         except OSError as error:
-            raise make_corruption_error("the list of piece digests") from error
+            raise IntegrityError(from_os_error(error).message, REPAIR_HINT) from error
         raise make_corruption_error("the list of piece digests")
 
     def restore_tree(self, blob: Blob, tree: DigestTree) -> None:
