@@ -9,8 +9,12 @@ from pathlib import Path
 
 import pytest
 
+from gossipcache.client.export.command import build_export_request
+from gossipcache.client.export.output_cache import OutputStatCache
 from gossipcache.errors import UsageError
 from gossipcache.files.reserved_names import staging_dir_name
+from gossipcache.files.stat_cache_files import StatCacheFile
+from gossipcache.requests import TaskQuery
 from tests.cli.conftest import RunCli
 from tests.embedded import EmbeddedDaemon
 
@@ -180,3 +184,20 @@ def test_export_does_not_vouch_for_another_name(daemon: EmbeddedDaemon, tmp_path
     daemon.cache.export("old", output)
     with pytest.raises(UsageError):
         daemon.cache.export("new", output, delete=True)
+
+
+def test_export_that_has_removed_old_files_does_not_vouch_for_foreign_directory(
+    daemon: EmbeddedDaemon, tmp_path: Path
+) -> None:
+    output = tmp_path / "output"
+    (output / "thesis").mkdir(parents=True)
+    for name in ("config.json", "model.bin", "notes.txt", "thesis/chapter.tex"):
+        (output / name).touch()
+    request = build_export_request(TaskQuery("model"), str(output))
+    stat_cache = OutputStatCache(daemon.home, request, is_tree=True)
+    stat_cache.known.retain([b"config.json", b"model.bin"])
+
+    stat_cache.record_export(map(os.fsencode, os.listdir(output)))
+    stat_cache.save()
+
+    assert StatCacheFile(daemon.home, "export", output).load().foreign_paths == (b"thesis",)
