@@ -1,4 +1,4 @@
-"""Carry out `Route.FETCH`: write an output from the complete content that the node provides.
+"""Have the node provide the complete content, and only then compare and write the output.
 
 `write_output` also runs in the simulator, so it must not use `os` or a clock.
 """
@@ -200,10 +200,11 @@ def _write_content(
         from gossipcache.files.output_checker import OutputChecker
 
         checker = OutputChecker(result)
-    exported = write(checker=checker, known=stat_cache.known)
-    if not request.dry_run:
+    with ExitStack() as stack:
+        if not request.dry_run:  # Even after a failure, we need not read those files again.
+            stack.callback(stat_cache.save)
+        exported = write(checker=checker, known=stat_cache.known)
         stat_cache.record_export()
-        stat_cache.save()
     return exported
 
 
