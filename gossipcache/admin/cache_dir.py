@@ -71,8 +71,6 @@ def create_linked_home(local: LocalHome, target: Path | None) -> Iterator[None]:
         return
     target.mkdir(0o700)  # This fails if another user has planted something since the check.
     has_settings = local.home.config_path.exists()
-    if has_settings:
-        shutil.copy(local.home.config_path, target)
     _link_home(local, target)
     try:
         yield
@@ -83,9 +81,14 @@ def create_linked_home(local: LocalHome, target: Path | None) -> Iterator[None]:
 
 
 def _link_home(local: LocalHome, target: Path) -> None:
+    settings = local.home.config_path
+    if settings.exists():
+        # A home that we find again has settings of its own, which its node depends on.
+        is_taken = (target / settings.name).exists()
+        shutil.copy(settings, target / "config.toml.old" if is_taken else target)
     home = find_per_host_home()
     make_private_directories(home.path.parent)
-    # Without a node, it has nothing of value. `send` leaves its stat cache there.
+    # Without a node, it has nothing else of value. `send` leaves its stat cache there.
     shutil.rmtree(home.path, ignore_errors=True)
     home.path.symlink_to(target)
     local.home = home

@@ -81,8 +81,12 @@ def test_failed_join_leaves_neither_link_nor_directory(disk: Path) -> None:
 def test_reinstalled_machine_is_member_again_when_its_disk_has_survived(disk: Path) -> None:
     join(disk)
     shutil.rmtree(disk.parent / ".local")
+    leftover = find_per_host_home()
+    leftover.prepare()
+    leftover.config_path.write_text("name = 'mine'")
     join(disk, succeeds=False)
     assert resolve_home(None).is_member()
+    assert "name = 'mine'" in [path.read_text() for path in disk.glob("*/config.toml*")]
 
 
 @pytest.mark.parametrize("fault", ["missing", "not sticky", "planted directory", "planted link"])
