@@ -15,7 +15,13 @@ from msgspec import structs
 
 from gossipcache.cli.app import main
 from gossipcache.client.api import ControlClient
-from gossipcache.errors import EntryNotFound, NotPermitted, PartialFailure, TimedOut, UsageError
+from gossipcache.errors import (
+    EntryNotFound,
+    NotPermitted,
+    PartialFailure,
+    TimedOut,
+    UnsupportedVersion,
+)
 from gossipcache.home.directory import Home
 from gossipcache.model.ids import INTERNAL_PREFIX
 from gossipcache.model.results import ClusterTasks, NamedNode
@@ -249,7 +255,8 @@ def test_reserved_names_and_fields_are_rejected(publisher: LocalNode) -> None:
         with pytest.raises(NotPermitted):
             method(internal)
     for request in (ImportRequest(retention="cache"), ImportRequest(indexed_size=1)):
-        with pytest.raises(UsageError):
+        # The node does not know these fields, which only a client of another build would send.
+        with pytest.raises(UnsupportedVersion, match="unknown parameter"):
             publisher.client.upload(request, [b"data"])
 
 

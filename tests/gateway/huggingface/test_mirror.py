@@ -152,6 +152,7 @@ class Recorder:
     request_body: bytes
     status: int = 0
     headers: dict[str, str] = field(default_factory=dict)
+    response_headers: dict[str, str] = field(default_factory=dict)
     data: bytes = b""
     response_started: bool = False
     is_ndjson: bool = False
