@@ -75,6 +75,8 @@ class ExpectedState:
     """The machines on which a user has run `delete --local`, each with the name."""
     replaced_disks: set[str] = field(default_factory=set)
     """The machines whose disks have been wiped or rolled back."""
+    fuzzers: set[str] = field(default_factory=set)
+    """The attackers that corrupt their own messages, so that their confirmations prove nothing."""
 
 
 class Oracle:
@@ -177,7 +179,7 @@ class Oracle:
         rolled_back = self._rolled_back.pop(task, set())
         # A provisional deletion spares the versions that were out of its reach.
         if not delete.is_provisional and not self._may_be_undone(task, delete):
-            self.model.deleted[task] = confirmed - rolled_back
+            self.model.deleted[task] = confirmed - rolled_back - self.model.fuzzers
 
     def _may_be_undone(self, task: TaskKey, mutation: Mutation) -> bool:
         return self.has_rival_epochs or self.model.histories[task].may_be_undone(mutation)

@@ -64,6 +64,7 @@ async def _inject_extreme_values(injection: Injection, fault: ExtremeValues) -> 
         machine.is_temporary = True
         machine.security_factory = partial(_FuzzingSecurity, share=fault.share, counts=counts)
         cluster.oracle.record_incarnation(machine.identity.node_id.hex(), MAX_INCARNATION)
+        cluster.oracle.model.fuzzers.add(machine.name)
     with trio.move_on_after(fault.for_s):
         async with trio.open_nursery() as nursery:
             for machine in nodes:
