@@ -200,11 +200,13 @@ def _write_content(
         from gossipcache.files.output_checker import OutputChecker
 
         checker = OutputChecker(result)
-    with ExitStack() as stack:
-        if not request.dry_run:  # Even after a failure, we need not read those files again.
-            stack.callback(stat_cache.save)
+    if request.dry_run:
+        return write(checker=checker, known=stat_cache.known)
+    try:
         exported = write(checker=checker, known=stat_cache.known)
         stat_cache.record_export()
+    finally:
+        stat_cache.save()  # Even after a failure, we need not read those files again.
     return exported
 
 
