@@ -49,12 +49,19 @@ def check_not_member(
         # A machine can rarely log in to itself.
         advice = suggest(os.path.join(os.path.expanduser("~"), os.path.expanduser(path)), [])
     else:
-        meant = (host if "@" in host else logins.get(host.lower(), host) for host in named)
+        meant = [_choose_login(host, logins) for host in named]
         advice = suggest(path, list(dict.fromkeys([*hosts, *meant])))
     raise UsageError(
         f"cannot write to {target}: {remote.host} is a machine",
         f"{advice}, or write {shlex.quote('./' + target)} if you mean a path",
     )
+
+
+def _choose_login(host: str, logins: dict[str, str]) -> str:
+    """Return what ssh takes for `host`. One that names its user is a login already."""
+    if "@" in host:
+        return host
+    return logins.get(host.lower(), host)
 
 
 def _map_logins(client: ControlClient) -> dict[str, str]:

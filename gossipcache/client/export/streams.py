@@ -93,7 +93,8 @@ def export_to_stream(
                 file.flush()
                 os.fsync(descriptor)
     except OSError as error:
-        error.filename = error.filename or ("stdout" if target == "-" else target)
+        if not error.filename:
+            error.filename = "stdout" if target == "-" else target
         raise
     return ExportResult.from_download(download, target, [FileChange("added", target)])
 
