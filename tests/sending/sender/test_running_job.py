@@ -272,12 +272,14 @@ def test_file_that_is_open_and_rewritten_replaces_only_a_shorter_copy(
 @pytest.mark.usefixtures("route")
 def test_file_is_not_torn_by_writes_through_mmap(hosts: FakeHosts, mirror: Path) -> None:
     path = create_files(hosts.b / "run", 1, 24 * MIB) / "00"
+    # The rate limit counts compressed bytes. Only random content takes long enough to be rewritten.
+    content = path.read_bytes()
     with path.open("r+b") as file, mmap.mmap(file.fileno(), 0) as memory:
-        memory[:] = b"1" * len(memory)  # Later writes to these dirty pages leave the stamp alone.
+        memory[:] = content  # Later writes to these dirty pages leave the stamp alone.
         time.sleep(capture.MAX_WRITER_PAUSE_S)
 
         def rewrite() -> None:
-            memory[:] = b"2" * len(memory)
+            memory[:] = content[::-1]
 
         _, codes = mirror_in_part(hosts, progress=once_receiving(rewrite), bwlimit=6 * MIB)
     assert codes == {"run/00": "source_changed"}
