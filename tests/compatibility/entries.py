@@ -24,12 +24,13 @@ from gossipcache.files.stat_cache_files import StatCacheFile
 from gossipcache.home.directory import Home, parse_ready_line
 from gossipcache.model.ids import INVITE_ID_BYTES, MIRROR_PREFIX
 from gossipcache.node.commands.single_flight import build_claim_name
+from gossipcache.protocol.blob import LARGE_FILE_BYTES
 from gossipcache.protocol.manifest import Manifest
 from gossipcache.protocol.signing import Identity
 from gossipcache.requests import TaskQuery
 from gossipcache.system.disk import OsDisk
 from gossipcache.transfer.store.catalog import WritableCatalog
-from tests.compatibility.encodings.sample import temporary_directory
+from tests.compatibility.encodings.sample import make_noise, summarize, temporary_directory
 from tests.compatibility.installation import Installation
 from tests.e2e.cluster import wait_until
 from tests.fakes.origin import HUB_TOKEN, FakeHub, OriginRequest, OriginResponse
@@ -47,6 +48,7 @@ _DIGEST = f"sha256:{hashlib.sha256(_CONTENT).hexdigest()}"
 _MD5 = hashlib.md5(_CONTENT).hexdigest()
 _HEADERS = {"content-type": "text/plain", "cache-control": "no-cache", "x-amz-meta-color": "red"}
 _MIRRORED_FILE_COUNT = 4
+_MIN_PART_BYTES = 5 * 2**20
 _CLAIM = build_claim_name(TaskQuery("me/created", "tag")).cid
 
 
@@ -75,12 +77,14 @@ class _Recorder:
     def record(self) -> dict[str, Any]:
         self._use_mirrors()
         self._use_bucket()
+        self._upload_two_parts()
         self._use_registry()
         self._use_invite()
         # A mirror responds before it has stored the file.
         wait_until(self._has_stored_mirrored_files, "the mirrored files are stored")
         self._use_library()
         self._use_stat_caches()
+        self._read_content_ids()
         self._read_home()
         text = json.dumps(self._found)
         for placeholder, value in self._random_ids.items():
@@ -118,6 +122,20 @@ class _Recorder:
         body = f"<CompleteMultipartUpload>{part}</CompleteMultipartUpload>"
         self._request("POST", upload, body.encode())
         self._request("GET", "/s3/bucket/finished")
+
+    def _upload_two_parts(self) -> None:
+        """Record how the sizes and the checksums of several parts are joined."""
+        path, headers = "/s3/bucket/parts", {"x-amz-checksum-algorithm": "CRC32"}
+        created = self._request("POST", f"{path}?uploads", b"", **headers).decode()
+        (upload_id,) = re.findall("<UploadId>([0-9a-f]{32})<", created)
+        self._random_ids["PARTS"] = upload_id
+        upload, parts = f"{path}?uploadId={upload_id}", ""
+        for number, content in enumerate((make_noise(_MIN_PART_BYTES), _CONTENT), start=1):
+            self._request("PUT", f"{upload}&partNumber={number}", content)
+            etag = hashlib.md5(content).hexdigest()
+            parts += f"<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>"
+        body = f"<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>"
+        self._request("POST", upload, body.encode())
 
     def _use_registry(self) -> None:
         self._request("POST", f"/v2/team/app/blobs/uploads/?digest={_DIGEST}", _CONTENT)
@@ -166,6 +184,22 @@ class _Recorder:
         base = StatCacheFile(home, "import", output).load().base
         self._found["stat cache of an import"] = base.decode().replace(digest, "DIGEST")
 
+    def _read_content_ids(self) -> None:
+        """Record the ids by which a later export recognises the files that it need not write."""
+        source = self._directory / "model"
+        source.mkdir()
+        (source / "small").write_bytes(_CONTENT)
+        (source / "large").write_bytes(make_noise(LARGE_FILE_BYTES))
+        for name, path in {"directory": source, "file": source / "large"}.items():
+            output = self._directory / f"exported-{name}"
+            self._machine.run("import", path, "--cid", name)
+            self._machine.run("export", name, output)
+            cache = StatCacheFile(Home(self._machine.home), "export", output).load()
+            self._found[f"content ids of an exported {name}"] = {
+                os.fsdecode(relative_path): file.content_id.hex()
+                for relative_path, file in (cache.files | cache.unsynced_files).items()
+            }
+
     def _has_stored_mirrored_files(self) -> bool:
         self._read_entries()
         mirrored = [entry for name, entry in self._found.items() if name.startswith(MIRROR_PREFIX)]
@@ -196,7 +230,9 @@ class _Recorder:
 
     def _is_being_removed(self, manifest: Manifest) -> bool:
         is_claim_of_mirror = "nonce" in dict(manifest.metadata) and manifest.cid != _CLAIM
-        return is_claim_of_mirror or self._random_ids["FINISHED"] in manifest.cid + manifest.tag
+        completed_uploads = self._random_ids["FINISHED"], self._random_ids["PARTS"]
+        name = manifest.cid + manifest.tag
+        return is_claim_of_mirror or any(upload_id in name for upload_id in completed_uploads)
 
     def _read_home(self) -> None:
         home = self._machine.home
@@ -208,6 +244,8 @@ class _Recorder:
 
 
 def _parse_content(data: bytes) -> Any:
+    if len(data) >= _MIN_PART_BYTES:
+        return summarize(data)
     try:
         return json.loads(data)
     except ValueError:

@@ -6,7 +6,9 @@ import random
 import ssl
 from itertools import product
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock, patch
+
+import trio
 
 from gossipcache.admin.admission import join_with_secret
 from gossipcache.auth import invites, trust
@@ -17,11 +19,15 @@ from gossipcache.dht.records import epoch
 from gossipcache.dht.records.acceptor import _compute_fingerprint
 from gossipcache.dht.records.task_record import TaskRecord, decode_record, encode_record
 from gossipcache.dht.ring import Ring
+from gossipcache.gateway.huggingface.commits import Repository
+from gossipcache.gateway.huggingface.mirror import HubMirror
+from gossipcache.gateway.mirror.names import build_mirror_name
+from gossipcache.gateway.mirror.responses import ResponseCache
 from gossipcache.gateway.s3.listings import encode_continuation_token
 from gossipcache.home.directory import Home
 from gossipcache.model.config import ALL_ROLES
 from gossipcache.model.ids import derive_task_id, normalize_cid
-from gossipcache.node.commands.single_flight import get_process_id
+from gossipcache.node.commands.single_flight import _ClaimChain, get_process_id
 from gossipcache.node.copies.replicator import rank_nodes
 from gossipcache.node.names.conflicts import _build_copy_manifest
 from gossipcache.protocol import manifest
@@ -31,6 +37,7 @@ from gossipcache.protocol.messages.schedule import AnnounceBatch, AnnouncedTask,
 from gossipcache.protocol.policy import SigningKeys
 from gossipcache.protocol.signing import Identity, Signed
 from gossipcache.protocol.versions import Dot
+from gossipcache.requests import TaskQuery
 from gossipcache.schedule.announced_set import AnnouncedSet
 from gossipcache.schedule.signing import sign_announcement, verify_announcement
 from tests.compatibility.encodings.sample import (
@@ -259,6 +266,25 @@ def _derive_task_ids() -> list[bytes]:
     return [derive_task_id(normalize_cid(name), tag) for name in names for tag in ("", "T\u00e4g")]
 
 
+def _name_successor_of_claim() -> TaskQuery:
+    """Return the name under which a node claims a job whose first claim is abandoned."""
+    owner = Mock(records=Mock(read=AsyncMock()))
+    owner.records.get_live_manifest.side_effect = [_sign_manifest(), None]
+    owner.trust.may_write.return_value = False
+    slot = trio.run(_ClaimChain(owner, TaskQuery("model", "tag")).find_last)
+    assert slot is not None
+    return slot.name
+
+
+def _name_absent_repository() -> TaskQuery:
+    """Return the name under which a mirror records that the Hub has no such repository."""
+    mirror = HubMirror(Mock(), Mock(), Mock())
+    with patch.object(ResponseCache, "revalidate") as revalidate:
+        trio.run(mirror._is_missing_upstream, Mock(), Repository("models", "me/model"))
+    key, _fetch = revalidate.call_args.args
+    return build_mirror_name(key)
+
+
 ENCODINGS = {
     "credentials": Encoding(_write_credentials, _read_credentials),
     "node certificate": Encoding(_issue_certificate, trust.parse_node_certificate),
@@ -287,5 +313,7 @@ VALUES: Values = {
     "epoch": _derive_epochs,
     "proofs of a batch": _sign_batches,
     "task ids of unusual names": _derive_task_ids,
+    "successor of a claim": _name_successor_of_claim,
+    "absent repository of the Hub": _name_absent_repository,
     "S3 continuation token": lambda: encode_continuation_token("???>>>\u00e9"),
 }
