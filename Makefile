@@ -25,7 +25,8 @@ test: $(VENV)/.compiled-tests
 	$(BIN)/python -m pytest -n $(FAST_JOBS) --dist worksteal $(FAIL_HANGS)
 
 # Run the slow tests and every simulator scenario. The next two targets each run a part of them.
-SLOW := $(BIN)/python -m pytest -m 'slow and not soak' -n $(JOBS) --dist worksteal $(FAIL_HANGS)
+SLOW := $(BIN)/python -m pytest -m 'slow and not smoke and not soak' -n $(JOBS) --dist worksteal \
+	$(FAIL_HANGS)
 test-slow: $(VENV)/.compiled-tests
 	$(SLOW)
 

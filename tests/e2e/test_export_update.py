@@ -201,7 +201,7 @@ def test_export_starts_over_when_name_is_replaced_after_comparison(
     assert lab.is_equal()
 
 
-@pytest.mark.parametrize("is_linked", [False, True])
+@pytest.mark.parametrize("is_linked", [pytest.param(False, marks=pytest.mark.smoke), True])
 def test_remove_first_updates_model_that_fits_once(small_lab: Lab, is_linked: bool) -> None:
     lab = small_lab
     if is_linked:  # A first export to such a disk links the cached files.

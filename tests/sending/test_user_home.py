@@ -15,6 +15,7 @@ __all__ = ["hosts"]
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.smoke
 def test_delete_refuses_home(hosts: FakeHosts, tmp_path: Path) -> None:
     source = create_files(tmp_path / "source", 1, 10)
     (hosts.a / "thesis").touch()

@@ -65,6 +65,7 @@ def test_streamed_dataset_needs_only_its_size(
     assert describe(hosts.a / "data/dataset") == describe(dataset)
 
 
+@pytest.mark.smoke
 def test_remove_first_removes_nothing_unless_asked_and_useful(
     hosts: FakeHosts, versions: tuple[Path, Path]
 ) -> None:

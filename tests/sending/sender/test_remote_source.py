@@ -22,6 +22,7 @@ def source(hosts: FakeHosts, model: Path) -> Path:
     return Path(shutil.move(model, hosts.b))
 
 
+@pytest.mark.smoke
 def test_pull_fetches_only_what_differs_and_starts_no_node(
     hosts: FakeHosts, source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

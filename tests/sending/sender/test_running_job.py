@@ -329,7 +329,7 @@ def test_restarted_log_and_dangling_link_let_the_mirror_be_pruned(
     assert sorted(os.listdir(mirror)) == ["last", "log", "step-2"]
 
 
-@pytest.mark.parametrize("dry_run", [False, True])
+@pytest.mark.parametrize("dry_run", [pytest.param(False, marks=pytest.mark.smoke), True])
 def test_empty_source_does_not_empty_its_mirror(
     hosts: FakeHosts, run: Path, mirror: Path, dry_run: bool
 ) -> None:

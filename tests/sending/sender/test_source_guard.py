@@ -28,7 +28,7 @@ REFUSED = [
     "add delete",
     "start cluster add",
     "feed another login",
-    "send another name",
+    pytest.param("send another name", marks=pytest.mark.smoke),
     "climb out",
     "make the name a symlink",
     "close the directory",

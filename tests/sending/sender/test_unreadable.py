@@ -64,6 +64,7 @@ def test_unreadable_paths_fail_alone_and_are_not_deleted(
     assert (output / "good").read_text() == ("old" if "--dry-run" in flags else "new")
 
 
+@pytest.mark.smoke
 def test_unreadable_new_checkpoint_does_not_cost_the_old_one(
     hosts: FakeHosts, tmp_path: Path
 ) -> None:
