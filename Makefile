@@ -12,37 +12,41 @@ LOCKED := --constraint constraints.txt
 # A test that hangs prints the stacks of its threads and fails, instead of blocking the run.
 FAIL_HANGS := -o faulthandler_timeout=300 -o faulthandler_exit_on_timeout=true
 
-.PHONY: audit check clean clients console demo deploy determinism docs lint lock mutants \
+.PHONY: audit check clean clients console demo deploy determinism docs help lint lock mutants \
 	scale soak soak-faults test test-lowest test-processes test-simulated test-slow types weights
 
 # Start three nodes, import a file, kill the importer, and export the file from another node.
-demo: $(VENV)/.installed
+demo: $(VENV)/.installed ## Start three nodes, kill the importer of a file, and export it
 	$(BIN)/gossipcache demo
+
+help: ## List the targets
+	@sed -n 's/^\([a-z-]*\):.* ## /\1 /p' Makefile | \
+		while read -r target summary; do printf '%-15s %s\n' "$$target" "$$summary"; done
 
 # Run the fast tests. They rarely wait, and every worker spends seconds on collecting them.
 FAST_JOBS ?= $(shell expr $$(nproc) + 1)
-test: $(VENV)/.compiled-tests
+test: $(VENV)/.compiled-tests ## Run the fast tests
 	$(BIN)/python -m pytest -n $(FAST_JOBS) --dist worksteal $(FAIL_HANGS)
 
 # Run the slow tests and every simulator scenario. The next two targets each run a part of them.
 SLOW := $(BIN)/python -m pytest -m 'slow and not smoke and not soak' -n $(JOBS) --dist worksteal \
 	$(FAIL_HANGS)
-test-slow: $(VENV)/.compiled-tests
+test-slow: $(VENV)/.compiled-tests ## Run the slow tests and every simulator scenario
 	$(SLOW)
 
 # These directories have the tests that run in virtual time.
 SIMULATED := $(addprefix tests/,dht node schedule security sim transfer)
-test-simulated: $(VENV)/.compiled-tests
+test-simulated: $(VENV)/.compiled-tests ## Run the slow tests in virtual time
 	$(SLOW) $(SIMULATED)
 
-test-processes: $(VENV)/.compiled-tests
+test-processes: $(VENV)/.compiled-tests ## Run the slow tests on real processes
 	$(SLOW) $(SIMULATED:%=--ignore=%)
 
 # Run the fast and slow tests against the lowest allowed dependency versions, in a separate
 # environment. To run a subset: make test-lowest PYTEST_ARGS=tests/net
 LOWEST := $(VENV)-lowest
 PYTEST_ARGS ?= -n $(JOBS) --dist worksteal
-test-lowest: $(LOWEST)/.installed
+test-lowest: $(LOWEST)/.installed ## Run the tests with the oldest supported dependencies
 	$(LOWEST)/bin/python -m pytest -m 'not soak' $(PYTEST_ARGS)
 
 # Start from an empty environment, because uv would keep a newer version that is already installed.
@@ -56,13 +60,13 @@ $(LOWEST)/.installed: pyproject.toml
 # Update constraints.txt after changing the dependencies. To also upgrade the pinned versions:
 #   make lock LOCK_ARGS=--upgrade
 TOOLS := $(VENV)-tools
-lock: $(TOOLS)/.installed
+lock: $(TOOLS)/.installed ## Update constraints.txt
 	$(TOOLS)/bin/uv pip compile --quiet --universal --python-version 3.11 --extra dev --extra docs \
 		--no-annotate --custom-compile-command 'make lock' --output-file constraints.txt \
 		$(LOCK_ARGS) pyproject.toml
 
 # Check the pinned versions for known vulnerabilities.
-audit: $(TOOLS)/.installed
+audit: $(TOOLS)/.installed ## Check the pinned versions for known vulnerabilities
 	$(TOOLS)/bin/pip-audit --disable-pip --no-deps --requirement constraints.txt
 
 $(TOOLS)/.installed:
@@ -75,7 +79,7 @@ $(TOOLS)/.installed:
 #   apt install containerd curl docker.io docker-registry gcc
 # conda-forge's buildah does not search its own prefix for netavark.
 STREAMER := $(VENV)/streamer
-clients: $(VENV)/.installed-clients
+clients: $(VENV)/.installed-clients ## Test the gateways with real clients
 	CONTAINERS_HELPER_BINARY_DIR="$(abspath $(VENV))/clients/lib/podman" \
 	PATH="$(abspath $(BIN)):$(abspath $(VENV))/clients/bin:$$PATH" \
 	STREAMER_PYTHON="$(abspath $(STREAMER))/bin/python" \
@@ -97,13 +101,13 @@ $(VENV)/.installed-clients: $(VENV)/.installed-dev
 	touch $@
 
 # Test the console in a real browser and update its screenshots. On Debian: apt install chromium
-console: $(VENV)/.installed-dev
+console: $(VENV)/.installed-dev ## Test the web console in a browser
 	$(BIN)/python -m pytest -r s tests/daemon/console.py
 
 # Run the PyTorch examples of docs/how-to/distribute-weights.md on real nodes. PyTorch is large, so
 # it gets a separate environment. The first run downloads a model of 270 MB.
 WEIGHTS := $(VENV)-weights
-weights: $(WEIGHTS)/.installed
+weights: $(WEIGHTS)/.installed ## Run the PyTorch examples
 	$(WEIGHTS)/bin/python -m pytest -s tests/e2e/pytorch.py
 
 $(WEIGHTS)/.installed: pyproject.toml
@@ -114,7 +118,7 @@ $(WEIGHTS)/.installed: pyproject.toml
 
 # Validate deploy/. Requires helm and systemd-analyze. If etcd, kube-apiserver and kubectl are
 # installed, the chart is also applied to a real API server. As root, its pods run as processes.
-deploy: $(VENV)/.installed-dev
+deploy: $(VENV)/.installed-dev ## Validate the Helm chart and the systemd unit
 	helm lint deploy/helm/gossipcache
 	$(BIN)/python -m pip install --quiet kubernetes-validate
 	mkdir -p build
@@ -123,26 +127,26 @@ deploy: $(VENV)/.installed-dev
 	$(BIN)/python -m pytest -r s tests/kubernetes.py tests/test_docs.py -k "kubernetes or systemd"
 
 # Build the documentation site into build/docs.
-docs: $(VENV)/.installed-dev
+docs: $(VENV)/.installed-dev ## Build the manual into build/docs
 	$(BIN)/python $(INSTALL) $(LOCKED) -e '.[docs]'
 	$(BIN)/python -m sphinx -q -W --keep-going docs build/docs
 
 # Requires ShellCheck. On Debian: apt install shellcheck
-lint: $(VENV)/.installed-dev
+lint: $(VENV)/.installed-dev ## Run ruff and ShellCheck
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	shellcheck --external-sources --source-path=SCRIPTDIR .ci/run gossipcache/ssh/scripts/*.sh
 
-types: $(VENV)/.installed-dev
+types: $(VENV)/.installed-dev ## Run mypy
 	$(BIN)/mypy
 
 # Check that a seed reproduces the same simulation under different hash seeds.
 DETERMINISM ?= parent-death malicious-member
-determinism: $(VENV)/.installed-dev
+determinism: $(VENV)/.installed-dev ## Check that a seed reproduces its simulation
 	$(BIN)/python -m sim check-determinism --seeds 1 $(DETERMINISM:%=--scenario %)
 
 # Check that the scenarios detect every mutant in sim/mutation.
-mutants: $(VENV)/.installed-dev
+mutants: $(VENV)/.installed-dev ## Check that the scenarios detect the deliberate bugs
 	$(BIN)/python -m sim mutants
 
 # Run the tests that are too slow for CI, every scenario with each of SEEDS, and the fault checker.
@@ -150,7 +154,7 @@ SEEDS ?= 1
 SOAK_DETERMINISM := owner-death delete-storm partition-heal mass-restart weather \
 	two-replicas-killed fault-crash-loop cortex-2130-same-name-new-address minutes-of-use \
 	patch-lost-holders
-soak: $(VENV)/.installed-dev
+soak: $(VENV)/.installed-dev ## Run all that is too slow for CI (needs root)
 	$(BIN)/python -m pytest -m soak -n $(JOBS) --dist worksteal --durations 10
 	$(MAKE) determinism DETERMINISM="$(SOAK_DETERMINISM)"
 	$(BIN)/python -m sim swarm --seeds $(SEEDS)
@@ -159,7 +163,7 @@ soak: $(VENV)/.installed-dev
 
 # Run the scenarios that stand for a fleet, with 1,000 nodes. Each of the two workers needs 4 GiB.
 SCALE := large-churn broadcast broadcast-crashes large-idle memberlist-243-cost-at-scale
-scale: $(VENV)/.installed-dev
+scale: $(VENV)/.installed-dev ## Simulate 1,000 nodes
 	$(BIN)/python -m sim swarm --seeds 1 --nodes 1000 $(SCALE:%=--scenario %)
 
 # Inject FAULTS into NODES real nodes in network namespaces for DURATION. Needs root. To look for
@@ -167,7 +171,7 @@ scale: $(VENV)/.installed-dev
 FAULTS ?= crashes
 NODES ?= 5
 DURATION ?= 10m
-soak-faults: $(VENV)/.installed-dev
+soak-faults: $(VENV)/.installed-dev ## Inject faults into real nodes (needs root)
 	$(BIN)/python -m tests.faults --faults $(FAULTS) --nodes $(NODES) --duration $(DURATION) \
 		$(if $(SEED),--seed $(SEED)) $(FAULT_ARGS)
 
@@ -178,13 +182,13 @@ $(VENV)/.compiled-tests: $(VENV)/.installed-dev
 	touch $@
 
 # Run everything that CI runs. The tests come last, so that their summary ends the output.
-check: $(VENV)/.installed-dev
+check: $(VENV)/.installed-dev ## Run everything that CI runs
 	@$(MAKE) --jobs=2 --output-sync=target --keep-going types lint determinism \
 		$(VENV)/.compiled-tests; status=$$?; \
 	$(MAKE) test test-slow || exit 1; \
 	[ $$status = 0 ] || { echo "FAILED: lint, types or determinism; see above the tests"; exit 1; }
 
-clean:
+clean: ## Remove the environments and build/
 	rm -rf $(VENV) $(LOWEST) $(TOOLS) $(WEIGHTS) build
 
 $(BIN)/python:
