@@ -15,25 +15,18 @@ import click
 
 import gossipcache
 from bench import compression, delta, directories, everyday, readers, ssh, wan
-from bench.columns import measure_columns
 from bench.compression import measure_compression
 from bench.delta import MAX_RUNS, measure_delta
 from bench.delta_data import DATA_LAYOUT
 from bench.directories import measure_directories
 from bench.everyday import measure_everyday
-from bench.gateway import measure_s3
 from bench.gil import measure_gil
 from bench.large_store import measure_large_store
-from bench.local import measure_local_import_export
 from bench.measure import MIB
-from bench.membership import measure_crash_detection, measure_join_storm, measure_long_partition
+from bench.membership import measure_crash_detection
 from bench.netns import get_namespaces_unavailable_reason
-from bench.overload import measure_overload
-from bench.profile import profile_export
 from bench.readers import measure_readers
 from bench.report import BenchmarkParams, Report
-from bench.seek import measure_seek
-from bench.small_files import measure_small_files
 from bench.ssh import measure_ssh
 from bench.stat import measure_latency
 from bench.transfers import (
@@ -43,7 +36,6 @@ from bench.transfers import (
     measure_two_hosts,
 )
 from bench.wan import measure_wan
-from bench.watchers import measure_watchers
 
 BENCHMARKS: dict[str, Callable[[BenchmarkParams], Report]] = {
     "ssh": measure_ssh,
@@ -55,22 +47,12 @@ BENCHMARKS: dict[str, Callable[[BenchmarkParams], Report]] = {
     "one-to-eight": measure_one_to_eight,
     "one-to-twenty": measure_one_to_twenty,
     "readers": measure_readers,
-    "profile": profile_export,
-    "local": measure_local_import_export,
-    "small-files": measure_small_files,
-    "overload": measure_overload,
     "stat": measure_latency,
     "wan": measure_wan,
     "delta": measure_delta,
     "compression": measure_compression,
-    "seek": measure_seek,
-    "columns": measure_columns,
-    "watchers": measure_watchers,
-    "s3": measure_s3,
     "large-store": measure_large_store,
     "crash-detection": measure_crash_detection,
-    "join-storm": measure_join_storm,
-    "long-partition": measure_long_partition,
 }
 NEEDS_NAMESPACES = {
     "ssh",
@@ -82,12 +64,9 @@ NEEDS_NAMESPACES = {
     "one-to-eight",
     "one-to-twenty",
     "readers",
-    "profile",
-    "seek",
     "wan",
     "delta",
     "compression",
-    "long-partition",
 }
 PARTS = {
     "ssh": ssh.PARTS,
@@ -105,7 +84,6 @@ DEFAULT_SIZES_MIB = {
     "compression": 256,
     "readers": 128,
     "wan": 128,
-    "columns": 4096,
 }
 _EPILOG = f"""\
 For delta, the layout of --data DIR is as follows. bench/rivals/train_weights.py writes the required
@@ -124,7 +102,7 @@ paths, and optional pairs are generated if they are missing.
     type=int,
     help="File size, with which all inputs of ssh, everyday and directories scale.  "
     "[default: 1024; 96 for delta; 128 for readers and wan; 256 for compression and one-to-twenty; "
-    "4096 for columns; 8192 for gil]",
+    "8192 for gil]",
 )
 @click.option("--tasks", default=100_000, show_default=True, help="Tasks for large-store.")
 @click.option(

@@ -1,7 +1,7 @@
-"""Measure membership convergence and failure detection on real sockets.
+"""Measure how soon a crash is detected, on real sockets.
 
 A small machine cannot run a hundred interpreters, so each process hosts several nodes. `python -m
-bench.membership DIRECTORY IP FIRST COUNT [SEED_ADDRESS]` runs nodes FIRST to FIRST + COUNT - 1 on
+bench.membership DIRECTORY FIRST COUNT [SEED_ADDRESS]` runs nodes FIRST to FIRST + COUNT - 1 on
 ephemeral ports and prints JSON lines:
 
     {"node": "n7", "address": "..."}                                   a node is listening
@@ -22,14 +22,12 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
-from itertools import product
 from pathlib import Path
 from typing import Any
 
 import trio
 
 from bench.measure import Process
-from bench.netns import create_network
 from bench.report import BenchmarkParams, Figure, Report
 from gossipcache.model.config import NodeConfig
 from gossipcache.model.ids import Address, parse_address
@@ -48,9 +46,6 @@ KILL_DELAY_S = 5.0
 """Delay before each kill, so that the cluster has recovered from the previous one."""
 RECONCILE_DELAY_S = 20.0
 """Delay after convergence, so that the schedulers have finished reconciling their records."""
-JOIN_STORM_SIZE = 30
-PARTITION_CLUSTER_SIZE = 6
-PARTITION_DURATION_S = 600.0
 
 
 def measure_crash_detection(job: BenchmarkParams) -> Report:
@@ -83,68 +78,6 @@ def measure_crash_detection(job: BenchmarkParams) -> Report:
     )
 
 
-def measure_join_storm(job: BenchmarkParams) -> Report:
-    """Start 30 nodes concurrently from one seed and measure the time to convergence."""
-    durations_s, since_start = [], []
-    for run in range(job.runs):
-        directory = job.directory / f"run-{run}"
-        views = MembershipViewTracker()
-        with ExitStack() as stack:
-            directory.mkdir()
-            _start_host_process(stack, views, directory, range(1))
-            views.wait_until_listening(["n0"])
-            seed = views.addresses["n0"]
-            for number in range(1, JOIN_STORM_SIZE):
-                _start_host_process(stack, views, directory, range(number, number + 1), [seed])
-            names = [f"n{number}" for number in range(JOIN_STORM_SIZE)]
-            views.wait_until_listening(names)
-            views.wait_until_converged(names)
-            last_s = views.get_last_change_time(names, names)
-            durations_s.append(max(0.0, last_s - max(views.started_at_s.values())))
-            since_start.append(last_s - min(views.started_at_s.values()))
-            job.log(f"converged {durations_s[-1]:.2f} s after the last node started")
-    return Report(
-        [
-            Figure("convergence after last start, p50", statistics.median(durations_s), "s"),
-            Figure("convergence after last start, max", max(durations_s), "s", at_most=3.0),
-            Figure("convergence after first start, p50", statistics.median(since_start), "s"),
-        ],
-    )
-
-
-def measure_long_partition(job: BenchmarkParams) -> Report:
-    """Partition six machines for ten minutes and measure detection and recovery."""
-    views = MembershipViewTracker()
-    with ExitStack() as stack:
-        network = stack.enter_context(create_network(job.directory, PARTITION_CLUSTER_SIZE))
-        names = [f"n{number}" for number in range(PARTITION_CLUSTER_SIZE)]
-        for number, machine in enumerate(network.machines):
-            seed = [views.addresses["n0"]] if number else []
-            numbers = range(number, number + 1)
-            ip, enter = machine.address, machine.enter
-            _start_host_process(stack, views, job.directory, numbers, seed, ip=ip, enter=enter)
-            views.wait_until_listening([names[number]])
-        views.wait_until_converged(names)
-        half = PARTITION_CLUSTER_SIZE // 2
-        cut_s = time.monotonic()
-        for one, other in product(network.machines[:half], network.machines[half:]):
-            network.partition(one, other)
-        views.wait_until_converged(names[:half], names[half:])
-        split_s = views.get_last_change_time(names, names) - cut_s
-        job.log(f"partition detected after {split_s:.1f} s")
-        time.sleep(cut_s + PARTITION_DURATION_S - time.monotonic())
-        network.heal()
-        healed_s = time.monotonic()
-        views.wait_until_converged(names)
-        one_view_s = views.get_last_change_time(names, names) - healed_s
-    return Report(
-        [
-            Figure("partition detected by all", split_s, "s"),
-            Figure("convergence after healing", one_view_s, "s", at_most=15.0),
-        ],
-    )
-
-
 def _start_cluster(
     directory: Path, views: MembershipViewTracker, count: int, stack: ExitStack
 ) -> list[HostProcess]:
@@ -168,11 +101,8 @@ def _start_host_process(
     directory: Path,
     numbers: range,
     join: Sequence[str] = (),
-    *,
-    ip: str = "127.0.0.1",
-    enter: Sequence[str] = (),
 ) -> HostProcess:
-    host = HostProcess(views, directory, numbers, ip=ip, join=join, enter=enter)
+    host = HostProcess(views, directory, numbers, join)
     stack.callback(host.stop)
     return host
 
@@ -184,8 +114,6 @@ class MembershipViewTracker:
         self._changed = threading.Condition()
         self._alive: dict[str, set[str]] = {}
         self._changed_s: dict[tuple[str, str], float] = {}
-        self.started_at_s: dict[str, float] = {}
-        """Time of each node's first membership event."""
         self.addresses: dict[str, str] = {}
 
     def apply_event(self, line: dict[str, Any]) -> None:
@@ -204,18 +132,15 @@ class MembershipViewTracker:
         else:
             alive.discard(member)
         self._changed_s[viewer, member] = at_s
-        self.started_at_s.setdefault(viewer, at_s)
 
     def wait_until_listening(self, names: Iterable[str]) -> None:
         """Block until all of `names` are listening; raise `RuntimeError` on timeout."""
         wanted = set(names)
         self._wait_until(f"{sorted(wanted)} to listen", lambda: wanted <= set(self.addresses))
 
-    def wait_until_converged(self, *groups: Sequence[str]) -> None:
-        """Block until each node sees exactly its group as alive, or raise on timeout."""
-        self._wait_until(
-            "convergence", lambda: all(self._is_converged(set(group)) for group in groups)
-        )
+    def wait_until_converged(self, names: Sequence[str]) -> None:
+        """Block until each of `names` sees exactly `names` as alive, or raise on timeout."""
+        self._wait_until("convergence", lambda: self._is_converged(set(names)))
 
     def get_last_change_time(self, viewers: Iterable[str], members: Sequence[str]) -> float:
         """Return the last time that any of `viewers` saw any of `members` change state."""
@@ -239,23 +164,14 @@ class HostProcess:
     """A child process that runs several nodes."""
 
     def __init__(
-        self,
-        views: MembershipViewTracker,
-        directory: Path,
-        numbers: range,
-        *,
-        ip: str,
-        join: Sequence[str],
-        enter: Sequence[str],
+        self, views: MembershipViewTracker, directory: Path, numbers: range, join: Sequence[str]
     ) -> None:
-        """Start the process, prefixing its command with `enter` to select a network namespace."""
         self.names = [f"n{number}" for number in numbers]
         root = Path(__file__).resolve().parent.parent
         command = ["env", f"PYTHONPATH={root}", sys.executable, "-m", "bench.membership"]
-        command += [str(directory), ip]
-        command += [str(numbers.start), str(len(numbers)), *join]
+        command += [str(directory), str(numbers.start), str(len(numbers)), *join]
         log = directory / f"{self.names[0]}.log"
-        self._process = Process([*enter, *command], log=log)
+        self._process = Process(command, log=log)
         self._views = views
         self._reader = threading.Thread(target=self._read_events, daemon=True)
         self._reader.start()
@@ -280,18 +196,18 @@ class HostProcess:
             self._views.apply_event(json.loads(line))
 
 
-async def _run_nodes(directory: Path, ip: str, numbers: range, join: tuple[Address, ...]) -> None:
+async def _run_nodes(directory: Path, numbers: range, join: tuple[Address, ...]) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_exit_with_parent, nursery.cancel_scope)
         for number in numbers:
-            nursery.start_soon(_run_node, directory, ip, f"n{number}", join)
+            nursery.start_soon(_run_node, directory, f"n{number}", join)
 
 
-async def _run_node(directory: Path, ip: str, name: str, join: tuple[Address, ...]) -> None:
+async def _run_node(directory: Path, name: str, join: tuple[Address, ...]) -> None:
     home = directory / name
     home.mkdir(parents=True, exist_ok=True)
     # Skip encryption, because a hundred nodes share this machine's CPUs.
-    config = NodeConfig(home=home, name=name, listen=Address(ip, 0), join=join)
+    config = NodeConfig(home=home, name=name, listen=Address("127.0.0.1", 0), join=join)
     identity = Identity(os.urandom(SEED_BYTES))
     credentials = CERTIFICATE_AUTHORITY.issue_credentials(identity)
     node = Node(create_real_env(), config, identity, credentials, PlainSecurity)
@@ -327,12 +243,12 @@ def _print_event(**fields: object) -> None:
 
 def main() -> None:
     """Run the nodes given on the command line."""
-    directory, ip, first, count = Path(sys.argv[1]), sys.argv[2], int(sys.argv[3]), int(sys.argv[4])
-    join = tuple(parse_address(text) for text in sys.argv[5:])
+    directory, first, count = Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3])
+    join = tuple(parse_address(text) for text in sys.argv[4:])
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     # The nodes form a full mesh of connections.
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    trio.run(_run_nodes, directory, ip, range(first, first + count), join)
+    trio.run(_run_nodes, directory, range(first, first + count), join)
 
 
 if __name__ == "__main__":

@@ -75,13 +75,6 @@ def use_checkout(machine: Machine, checkout: Path, *variables: str) -> Machine:
 
 
 @contextmanager
-def run_standalone_node(home: Path) -> Iterator[NodeProcess]:
-    """Run a standalone node on loopback."""
-    with run_node(home, "127.0.0.1:0") as node:
-        yield node
-
-
-@contextmanager
 def run_node_pair(directory: Path) -> Iterator[tuple[NodeProcess, NodeProcess]]:
     """Run a two-node cluster on loopback, creating `directory` for the homes."""
     directory.mkdir()

@@ -36,7 +36,8 @@ def measure_latency(job: BenchmarkParams) -> Report:
         def export(by: Callable[[], object]) -> None:
             by()
             output.unlink()
-            receiver.delete("small", local=True)
+            # Both nodes are on one machine, so the sender's copy does not count as another.
+            receiver.delete("small", local=True, force=True)
 
         export_command = ("export", "-i", "small", "-O", str(output))
         calls: dict[str, tuple[int, Callable[[], object]]] = {
