@@ -43,6 +43,7 @@ class AntiEntropy:
     def __init__(
         self,
         config: SwimConfig,
+        *,
         table: MemberTable,
         queue: BroadcastQueue,
         timers: TimerHeap,

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Hashable, Iterable
-from typing import Any, TypeVar
+from typing import Any, TypeVar, assert_never
 
 from gossipcache.dht.membership import push_pull_codec
 from gossipcache.dht.membership.anti_entropy import AntiEntropy
@@ -110,9 +110,17 @@ class SwimCore:
         self._health = LocalHealth(MAX_LOCAL_HEALTH_SCORE)
         emit = self._emit
         self.state = MembershipState(
-            config, identity, profile, verifier, self._timers, self._health, metrics, rng,
-            emit, incarnation,
-        )  # fmt: skip
+            config,
+            identity,
+            profile,
+            verifier,
+            timers=self._timers,
+            health=self._health,
+            metrics=metrics,
+            rng=rng,
+            emit=emit,
+            incarnation=incarnation,
+        )
         self.table = self.state.table
         self._queue = self.state.queue
         self._writer = DatagramWriter(
@@ -137,9 +145,18 @@ class SwimCore:
         self._renewed_at = now
         """When this peer last renewed its lease."""
         self.anti_entropy = AntiEntropy(
-            config, self.table, self._queue, self._timers, rng, self._prober.start_probe, emit,
-            seeds, saved_members, is_authenticated, now,
-        )  # fmt: skip
+            config,
+            table=self.table,
+            queue=self._queue,
+            timers=self._timers,
+            rng=rng,
+            start_probe=self._prober.start_probe,
+            emit=emit,
+            seeds=seeds,
+            saved_members=saved_members,
+            is_authenticated=is_authenticated,
+            now=now,
+        )
 
     @property
     def me(self) -> Member:
@@ -511,6 +528,16 @@ class SwimCore:
         match key:
             case "probe-tick":
                 self._on_probe_tick(now)
+            case "refute":
+                self.state.refute(now)
+            case "gossip-tick":
+                self._on_gossip_tick()
+            case "catch-up":
+                self.anti_entropy.start_catch_up_sync()
+            case "sync-tick":
+                self.anti_entropy.on_sync_tick(now)
+            case "reconnect-tick":
+                self.anti_entropy.on_reconnect_tick(now, is_isolated=self.is_isolated(now))
             case "direct", int(sequence):
                 self._prober.start_indirect_probe(sequence, now)
             case "probe", int(sequence):
@@ -523,16 +550,10 @@ class SwimCore:
                 self.state.on_suspicion_timeout(NodeId(node), now)
             case "forget", bytes(node):
                 self.state.reap_member(NodeId(node))
-            case "refute":
-                self.state.refute(now)
-            case "gossip-tick":
-                self._on_gossip_tick()
-            case "catch-up":
-                self.anti_entropy.start_catch_up_sync()
-            case "sync-tick":
-                self.anti_entropy.on_sync_tick(now)
-            case "reconnect-tick":
-                self.anti_entropy.on_reconnect_tick(now, is_isolated=self.is_isolated(now))
+            case "resync" | "heal" | ("refused", _):
+                pass  # Only a cooldown.
+            case _:
+                assert_never(key)
 
     def _on_probe_tick(self, now: float) -> None:
         if not self.me.is_scheduler:

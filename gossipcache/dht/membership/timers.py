@@ -3,9 +3,25 @@
 from __future__ import annotations
 
 import heapq
+from typing import Literal
 
-TimerKey = str | tuple[str, bytes | int]
-"""A timer name, optionally paired with a node ID or probe sequence number."""
+from gossipcache.model.ids import NodeId
+
+TimerKey = (
+    Literal[
+        "probe-tick",
+        "gossip-tick",
+        "sync-tick",
+        "reconnect-tick",
+        "catch-up",
+        "refute",
+        "resync",
+        "heal",
+    ]
+    | tuple[Literal["direct", "probe", "forward"], int]
+    | tuple[Literal["suspicion", "forget", "refused"], NodeId]
+)
+"""The name of a timer, alone or with a probe's sequence number or a member's ID."""
 _MIN_COMPACTION_SIZE = 64
 
 
