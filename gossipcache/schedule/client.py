@@ -59,6 +59,7 @@ from gossipcache.system.concurrency import (
     run_and_log_errors,
     supervise,
 )
+from gossipcache.system.decision_log import DecisionLog
 from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
 
@@ -116,6 +117,7 @@ class SchedulerClient:
         cluster_id: bytes,
         transport: RpcTransport,
         metrics: Metrics,
+        decisions: DecisionLog,
         *,
         ring: Callable[[], RingView],
         is_alive: Callable[[NodeId], bool],
@@ -127,6 +129,7 @@ class SchedulerClient:
         self._cluster_id = cluster_id
         self._transport = transport
         self._metrics = metrics
+        self._decisions = decisions
         self._ring = ring
         self._is_alive = is_alive
         self._on_changed = on_changed
@@ -362,6 +365,7 @@ class SchedulerClient:
         session = SchedulerSession(
             self._env,
             self._transport,
+            self._decisions,
             manifest,
             have,
             session_id=session_id,
@@ -449,6 +453,7 @@ class SchedulerSession:
         self,
         env: Env,
         transport: RpcTransport,
+        decisions: DecisionLog,
         manifest: SignedManifest,
         have: Collection[int],
         *,
@@ -458,6 +463,7 @@ class SchedulerSession:
     ) -> None:
         self._transport = transport
         self._cid = manifest.manifest.cid
+        self._log_event = partial(decisions.log_event, name=self._cid)
         self._state = SessionState(
             manifest,
             have,
@@ -522,12 +528,13 @@ class SchedulerSession:
         notification = self._state.build_leave_message()
         if notification is None:
             return
-        try:
+        with suppress(GossipcacheError):  # The replica drops the session when it times out.
             await self._transport.notify(*notification)
-        except GossipcacheError:
-            pass  # The replica drops the session when it times out.
 
     async def _send_request(self, request: SendSessionRequest) -> None:
+        log_event = partial(self._log_event, scheduler=(request.replica,))
+        if request.chosen_as is not None:
+            log_event("scheduler chosen", reason=request.chosen_as)
         try:
             response = await self._transport.request(
                 request.replica,
@@ -535,9 +542,12 @@ class SchedulerSession:
                 SessionResponse,
                 request.timeout_s,
             )
-        except GossipcacheError:
+        except GossipcacheError as error:
+            log_event("scheduler failed", reason=error.code)
             self._state.on_request_failed(trio.current_time())
         else:
+            if response.status != "assigned":
+                log_event("scheduler refused", reason=response.status)
             self._state.on_response(response, trio.current_time())
         self._notify_waiters()
 

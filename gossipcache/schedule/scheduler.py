@@ -11,10 +11,10 @@ from __future__ import annotations
 import heapq
 import random
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any, Literal, NamedTuple, TypeVar
 
 from gossipcache.errors import Busy, ProtocolError
 from gossipcache.model.ids import BlobId, NodeId, TaskId
@@ -78,7 +78,17 @@ class PushAssignment:
     message: AssignParents
 
 
-SchedulerEffect = PushAssignment
+AssignmentReason = Literal["registered", "parent_failed", "waiting", "parent_offline", "rescored"]
+"""What made the scheduler choose a child's parents. See docs/reference/logs.md."""
+
+
+class Decision(NamedTuple):
+    """A change to the parents that a child has or may have, for the driver to log."""
+
+    event: Literal["parents assigned", "parent banned"]
+    child: ChildSession
+    parents: tuple[NodeId, ...]
+    reason: AssignmentReason | Literal["stalled"]
 
 
 class Scheduler:
@@ -100,6 +110,8 @@ class Scheduler:
         self._sessions = SessionTable()
         self._reassignments: list[tuple[float, NodeId, SwarmKey]] = []
         """A heap of scheduled reassignments. Entries that disagree with `reassign_at` are stale."""
+        self.decisions: list[Decision] = []
+        """The decisions that the driver has yet to log and remove, oldest first."""
 
     def on_announce(self, batch: AnnounceBatch, sender: NodeId, now: float) -> AnnounceResponse:
         """Apply a batch of announcements, and reschedule children that could use the sender."""
@@ -266,7 +278,7 @@ class Scheduler:
             version=previous.version if previous is not None else 0,
         )
         self._sessions.add(child)
-        self._assign_parents(child, now)
+        self._assign_parents(child, "registered", now)
         if child.have:
             self._on_new_uploader(child.swarm_key, sender, now)
         return _build_assignment(SessionResponse, child, status="assigned")
@@ -293,9 +305,10 @@ class Scheduler:
         for parent in map(NodeId, message.failed):
             self._ban_failed_parent(child, parent, now)
         child.need = message.need
-        has_lost_parent = any(parent in child.parents for parent in message.failed)
-        if has_lost_parent or child.need.is_blocked or not child.parents:
-            self._assign_parents(child, now)
+        if any(parent in child.parents for parent in message.failed):
+            self._assign_parents(child, "parent_failed", now)
+        elif child.need.is_blocked or not child.parents:
+            self._assign_parents(child, "waiting", now)
         had_none = not child.have
         before = child.have
         child.have |= runs_to_bitmap(message.have, child.piece_count)
@@ -327,15 +340,15 @@ class Scheduler:
         self._schedule_reassignment(child, child.expires_at)
         self._on_new_uploader(child.swarm_key, child.node_id, now)
 
-    def on_member_down(self, node_id: NodeId, now: float) -> list[SchedulerEffect]:
+    def on_member_down(self, node_id: NodeId, now: float) -> list[PushAssignment]:
         """Remove a member that died or left, and reassign its children."""
         self.holders.mark_offline(node_id)
         self._assigner.scores.remove_node(node_id)
         for child in self._sessions.get_peer_sessions(node_id):
             self._close_session(child)
-        return self._reassign_children(self._assigner.get_children(node_id), now)
+        return self._replace_offline_parent(node_id, now)
 
-    def on_record_changed(self, task_id: TaskId) -> list[SchedulerEffect]:
+    def on_record_changed(self, task_id: TaskId) -> list[PushAssignment]:
         """Queue change notices for the task's holders, and end the sessions of deleted versions."""
         self.holders.on_record_changed(task_id)
         return [
@@ -354,13 +367,13 @@ class Scheduler:
         expiry = self.holders.next_timeout()
         return min((at for at in (reassignment, expiry) if at is not None), default=None)
 
-    def handle_timeout(self, now: float) -> list[SchedulerEffect]:
+    def handle_timeout(self, now: float) -> list[PushAssignment]:
         """Expire holders and sessions, and run the reassignments that are due."""
-        effects: list[SchedulerEffect] = []
+        effects: list[PushAssignment] = []
         self.holders.recount_next_batch()
         for node_id in self.holders.list_expired(now):
             self.holders.mark_offline(node_id)
-            effects += self._reassign_children(self._assigner.get_children(node_id), now)
+            effects += self._replace_offline_parent(node_id, now)
         while self._reassignments and self._reassignments[0][0] <= now:
             child = self._get_scheduled_child(heapq.heappop(self._reassignments))
             if child is None:
@@ -370,7 +383,7 @@ class Scheduler:
             elif self._cluster.is_deleted(child.task_id, child.generation):
                 effects += self._close_deleted_session(child)
             elif not child.is_complete:
-                effects += self._reassign_child(child, now)
+                effects += self._reassign_child(child, "rescored", now)
         return effects
 
     def _is_replica(self, task_id: TaskId) -> bool:
@@ -392,7 +405,7 @@ class Scheduler:
             return None
         return child
 
-    def _close_deleted_session(self, child: ChildSession) -> list[SchedulerEffect]:
+    def _close_deleted_session(self, child: ChildSession) -> list[PushAssignment]:
         self._close_session(child)
         message = AssignParents(
             task_id=child.task_id,
@@ -415,6 +428,7 @@ class Scheduler:
             INITIAL_PARENT_BAN_S if ban is None else min(MAX_PARENT_BAN_S, 2 * ban.duration_s)
         )
         child.ban(parent, now, duration_s)
+        self.decisions.append(Decision("parent banned", child, (parent,), "parent_failed"))
 
     def _ban_stalled_parents(self, child: ChildSession, now: float) -> None:
         """Ban most of the idle parents of a child that has stalled.
@@ -431,6 +445,7 @@ class Scheduler:
         # Keep a few, because the cause may be the child's own slow link.
         for parent in idle[PARENTS_KEPT_ON_STALL:]:
             child.ban(parent, now, STALLED_PARENT_BAN_S)
+            self.decisions.append(Decision("parent banned", child, (parent,), "stalled"))
 
     def _on_new_uploader(self, key: SwarmKey, uploader: NodeId, now: float) -> None:
         """Bring forward the reassignment of children that could use `uploader` as a parent.
@@ -462,20 +477,24 @@ class Scheduler:
         child = self._sessions.get_child(node_id, key)
         return child if child is not None and child.reassign_at == at else None
 
-    def _reassign_children(
-        self, children: Iterable[ChildSession], now: float
-    ) -> list[SchedulerEffect]:
-        return [effect for child in children for effect in self._reassign_child(child, now)]
+    def _replace_offline_parent(self, parent: NodeId, now: float) -> list[PushAssignment]:
+        return [
+            effect
+            for child in self._assigner.get_children(parent)
+            for effect in self._reassign_child(child, "parent_offline", now)
+        ]
 
-    def _reassign_child(self, child: ChildSession, now: float) -> list[SchedulerEffect]:
-        if not self._assign_parents(child, now):
+    def _reassign_child(
+        self, child: ChildSession, reason: AssignmentReason, now: float
+    ) -> list[PushAssignment]:
+        if not self._assign_parents(child, reason, now):
             return []
         message = _build_assignment(
             AssignParents, child, task_id=child.task_id, session=child.session
         )
         return [PushAssignment(child.node_id, message)]
 
-    def _assign_parents(self, child: ChildSession, now: float) -> bool:
+    def _assign_parents(self, child: ChildSession, reason: AssignmentReason, now: float) -> bool:
         """Recompute the child's parents and return whether they changed."""
         child.last_assigned_at = now
         self._ban_stalled_parents(child, now)
@@ -483,6 +502,8 @@ class Scheduler:
         result = self._assigner.assign(child, self._sessions.get_swarm(child.swarm_key), now)
         for other in result.preempted:
             self._schedule_reassignment(other, now)
+        if result.changed:
+            self.decisions.append(Decision("parents assigned", child, child.parents, reason))
         return result.changed
 
 

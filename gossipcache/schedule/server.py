@@ -35,6 +35,7 @@ from gossipcache.schedule.scheduler import PushAssignment, Scheduler
 from gossipcache.schedule.signing import verify_announcement
 from gossipcache.schedule.swarm_state import ClusterState, RecordView, RingView
 from gossipcache.system.concurrency import Wakeup, run_and_log_errors, supervise
+from gossipcache.system.decision_log import DecisionLog
 from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
 
@@ -52,6 +53,7 @@ class SchedulerServer:
         cluster_id: bytes,
         transport: RpcTransport,
         metrics: Metrics,
+        decisions: DecisionLog,
         *,
         record_of: Callable[[TaskId], RecordView | None],
         ring: Callable[[], RingView],
@@ -67,6 +69,7 @@ class SchedulerServer:
         self._cluster_id = cluster_id
         self._transport = transport
         self._metrics = metrics
+        self._decisions = decisions
         self._cluster = ClusterState(
             record_of,
             lambda task_id: ring().replicas(task_id),
@@ -98,6 +101,7 @@ class SchedulerServer:
     async def _schedule_loop(self, nursery: trio.Nursery) -> None:
         while True:
             self._outbox += self._scheduler.handle_timeout(trio.current_time())
+            self._log_decisions()
             while self._outbox:
                 push = self._outbox.popleft()
                 nursery.start_soon(
@@ -108,6 +112,16 @@ class SchedulerServer:
                     push,
                 )
             await self._wakeup.wait_until(self._scheduler.next_timeout())
+
+    def _log_decisions(self) -> None:
+        # Every handler that can lead to a decision wakes the loop, so none waits for long.
+        for event, child, parents, reason in self._scheduler.decisions:
+            signed = self._cluster.get_manifest(child.task_id)
+            name = signed.manifest.cid if signed else ""
+            self._decisions.log_event(
+                event, name=name, child=(child.node_id,), parents=parents, reason=reason
+            )
+        self._scheduler.decisions.clear()
 
     def reset(self) -> None:
         """Drop all holders and sessions. They register again, as they do after a restart."""

@@ -14,6 +14,7 @@ import random
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from math import inf
+from typing import Literal
 
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
@@ -47,6 +48,14 @@ INITIAL_BACKOFF_S = 0.25
 """Delay before retrying a replica that failed. It doubles with each failure."""
 MAX_BACKOFF_S = 10.0
 
+ReplicaRole = Literal["owner", "redirect", "fallback"]
+"""Why a replica was chosen.
+
+- owner: it is the first live replica.
+- redirect: a scheduler that refused the session has named it.
+- fallback: every better replica has failed recently.
+"""
+
 
 @dataclass(frozen=True, slots=True)
 class SendSessionRequest:
@@ -55,6 +64,8 @@ class SendSessionRequest:
     replica: NodeId
     message: RegisterPeerRequest | ReportPiecesRequest
     timeout_s: float
+    chosen_as: ReplicaRole | None = None
+    """Set for a registration, which moves the session to `replica`."""
 
 
 @dataclass(slots=True)
@@ -247,6 +258,11 @@ class SessionState:
         on_ring = list(filter(self._is_alive, self._replicas_of(self.task_id)))
         return [*on_ring[:1], *filter(self._is_alive, self._redirects), *on_ring[1:]]
 
+    def _get_role(self, replica: NodeId) -> ReplicaRole:
+        if replica == self._rank_replicas()[0]:
+            return "owner"
+        return "redirect" if replica in self._redirects else "fallback"
+
     def _select_replica(self, now: float) -> tuple[NodeId | None, float]:
         """Return the best replica that may be used now, and when to look for a better one."""
         retry_times: list[float] = []
@@ -301,7 +317,7 @@ class SessionState:
             need=self._need,
         )
         timeout_s = RPC_TIMEOUT_S if replica in self._backoffs else FIRST_ATTEMPT_TIMEOUT_S
-        return SendSessionRequest(replica, message, timeout_s)
+        return SendSessionRequest(replica, message, timeout_s, self._get_role(replica))
 
     def _build_report(self, replica: NodeId) -> SendSessionRequest:
         have, _ = split_runs_for_message(bitmap_to_runs(self._unreported_pieces))

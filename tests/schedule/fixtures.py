@@ -26,6 +26,7 @@ from gossipcache.schedule.client import SchedulerClient
 from gossipcache.schedule.scheduler import Scheduler
 from gossipcache.schedule.server import SchedulerServer
 from gossipcache.schedule.swarm_state import ChildSession, ClusterState
+from gossipcache.system.decision_log import DecisionLog
 from gossipcache.system.metrics import Metrics
 from tests.fakes.env import fake_env
 from tests.fakes.identities import identity
@@ -194,6 +195,7 @@ class SchedulerCluster:
 
         client = SchedulerClient(
             fake_env(seed=number), node, LOOPBACK_CLUSTER.cluster_id, transport, metrics,
+            decisions=DecisionLog(bytes.hex),
             ring=lambda: ring or self.ring, is_alive=is_alive or self.is_alive,
             on_changed=on_changed, on_unknown=on_unknown,
         )  # fmt: skip
@@ -202,6 +204,7 @@ class SchedulerCluster:
         if replica:
             scheduler = SchedulerServer(
                 fake_env(seed=number), node_id, LOOPBACK_CLUSTER.cluster_id, transport, metrics,
+                decisions=DecisionLog(bytes.hex),
                 record_of=records.get, zone_of=lambda node: self.zones.get(node, ""),
                 ring=lambda: self.ring, is_alive=self.is_alive,
             )  # fmt: skip

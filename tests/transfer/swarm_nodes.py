@@ -16,6 +16,7 @@ from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.schedule import PieceNeed
 from gossipcache.protocol.signing import Identity
 from gossipcache.protocol.swarm import NO_CROSS_ZONE_PLAN, CrossZonePlan, ParentSource, PieceReport
+from gossipcache.system.decision_log import DecisionLog
 from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.download.progress import DownloadResult
 from gossipcache.transfer.download.runner import Downloader, PieceDemand
@@ -50,7 +51,14 @@ class SwarmNode:
         self.limits = TransferLimits(self.config)
         env = fake_env(self.harness.disk, wall_time=lambda: self.harness.now)
         self.downloader = Downloader(
-            env, self.config, self.links, self.store, self.store.catalog, self.metrics, self.limits
+            env,
+            self.config,
+            self.links,
+            self.store,
+            self.store.catalog,
+            self.metrics,
+            DecisionLog(bytes.hex),
+            self.limits,
         )
         self.server = PieceServer(
             self.node_id,

@@ -81,7 +81,7 @@ class SwarmSimulation:
         self.now = 0.0
         self.finished_at: float | None = None
         self.timed_out_at: float | None = None
-        self.dropped: dict[NodeId, str | None] = {}
+        self.dropped: dict[NodeId, str] = {}
         self.fetched: list[int] = []
         self.present = 0
         self._due: list[tuple[float, int, Event]] = []
@@ -159,8 +159,8 @@ class SwarmSimulation:
                 case CancelPieceRequest(node, _, request_id):
                     del self._pending[request_id]
                     del self.parents[node].requests[request_id]
-                case DropParent(node, fault):
-                    self.dropped[node] = fault
+                case DropParent(node, reason):
+                    self.dropped[node] = reason
                     self._drop_requests(node)
                 case DiagnoseStall(timed_out=True):
                     self.timed_out_at = self.now

@@ -51,6 +51,7 @@ from gossipcache.transfer.download.events import (
     DigestTreeReady,
     DiskBusy,
     DropParent,
+    DropReason,
     Effect,
     Event,
     FetchPiece,
@@ -541,7 +542,7 @@ class DownloadCore:
         former = [other for other in former if not other.requested_pieces & self._picker.priority]
         surplus = len(self._parents) + len(wanted) - self._max_parents
         for parent in former[: max(0, surplus)]:
-            effects += self._drop_parent(parent)
+            effects += self._drop_parent(parent, "replaced")
         # In a swarm, parents have other children too, and more connections than our CPUs need
         # would only make each piece slower.
         connections = max(1, self._receiver_threads // max(1, len(self._assigned)))
@@ -583,9 +584,9 @@ class DownloadCore:
         causes = ("unreachable", "silent", "broken")
         return [node for node, fault in self._faults.items() if fault.cause in causes]
 
-    def _drop_parent(self, parent: ParentState, fault: FaultCause | None = None) -> list[Effect]:
+    def _drop_parent(self, parent: ParentState, reason: DropReason) -> list[Effect]:
         self._remove_parent(parent.node)
-        return [DropParent(parent.node, fault)]
+        return [DropParent(parent.node, reason)]
 
     def _remove_parent(self, node: NodeId) -> None:
         """Forget a parent and release its requests."""
@@ -1077,7 +1078,7 @@ class DownloadCore:
             # Reconnecting makes an idle parent advertise all of its pieces again.
             for parent in list(self._parents.values()):
                 if parent.slots and not parent.requests:
-                    effects += self._drop_parent(parent)
+                    effects += self._drop_parent(parent, "idle")
             effects += self._plan_next_effects(now)
         return effects
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Literal
+
 from msgspec import Struct
 
 from gossipcache.model.ids import NodeId
@@ -192,14 +194,19 @@ class CancelPieceRequest(Struct, frozen=True):
     request_id: int
 
 
-class DropParent(Struct, frozen=True):
-    """Disconnect from a parent and abandon its requests.
+DropReason = FaultCause | Literal["replaced", "idle"]
+"""A fault of the parent, or one of two reasons for which it is not to blame.
 
-    `fault` is None if the parent did nothing wrong.
-    """
+- replaced: it is no longer assigned, and a new parent needs its place.
+- idle: it offers nothing that a stalled download needs, so we reconnect.
+"""
+
+
+class DropParent(Struct, frozen=True):
+    """Disconnect from a parent and abandon its requests."""
 
     parent: NodeId
-    fault: FaultCause | None
+    reason: DropReason
 
 
 class ReportCorruption(Struct, frozen=True):

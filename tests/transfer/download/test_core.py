@@ -141,7 +141,7 @@ def test_malicious_parent_is_banned_and_its_pieces_refetched() -> None:
     swarm = SwarmSimulation(30, {A: malicious, B: honest}).start()
     swarm.at(1.5, ParentsAssigned((A, B)))
     assert swarm.run().finished_at is not None
-    assert swarm.dropped[A] is not None
+    assert swarm.dropped[A] == "damaged"
     assert sorted(swarm.fetched) == list(range(30))
     assert len(malicious.served) == 1
 
@@ -299,7 +299,7 @@ def test_newly_assigned_parent_replaces_unassigned_parent() -> None:
     swarm.at(0.0, ParentsAssigned((A, B, C, D, E)))
     swarm.at(2.5, ParentsAssigned((B, C, D, E, F)))
     swarm.run()
-    assert swarm.dropped == {A: None}
+    assert swarm.dropped == {A: "idle"}
     assert parents[F].served
     assert swarm.finished_at is not None
 
@@ -416,7 +416,7 @@ def test_replaced_slow_parents_are_dropped_despite_pending_requests() -> None:
     finished_at = swarm.run().finished_at
     assert finished_at is not None
     assert finished_at < 8.0
-    assert all(swarm.dropped[node] is None for node in slow)
+    assert all(swarm.dropped[node] == "replaced" for node in slow)
 
 
 def core_with_super_seeder(*others: NodeId) -> DownloadCore:
@@ -453,7 +453,7 @@ def test_super_seeder_is_dropped_when_it_rejects_request() -> None:
     core.handle_event(ParentHasPieces(A, 0b1), 0.0)
     dropped, *_ = core.handle_event(RequestRejected(A, 1), 0.0)
     assert isinstance(dropped, DropParent)
-    assert dropped.fault is not None
+    assert dropped.reason == "missing"
 
 
 def test_unconnected_parent_does_not_delay_have_updates() -> None:
@@ -573,7 +573,7 @@ def test_queue_timeout_restarts_after_idle_period() -> None:
     assert core.handle_event(ParentHasPieces(A, 0b0010), later) == [
         FetchPiece(A, 0, 1, request_id=3)
     ]
-    assert drop_effects(core.handle_timeout(later + 1.0)) == [DropParent(B, None)]
+    assert drop_effects(core.handle_timeout(later + 1.0)) == [DropParent(B, "idle")]
 
 
 def test_dequeued_request_cancels_queued_duplicates() -> None:
@@ -742,7 +742,7 @@ def test_refused_piece_is_retried_after_ten_seconds_without_progress() -> None:
     assert swarm.present == 0b11011
     parent.withholds = frozenset()
     swarm.run()
-    assert swarm.dropped == {A: None}
+    assert swarm.dropped == {A: "idle"}
     assert swarm.finished_at is not None
     assert 20.0 + PARENT_OPEN_TIMEOUT_S < swarm.finished_at - parent.piece_s < 36.0
 
@@ -783,7 +783,7 @@ def test_stall_checks_back_off_exponentially() -> None:
 def test_stall_does_not_drop_parent_that_is_still_connecting() -> None:
     core = connected_core(A)
     core.handle_event(ParentsAssigned((A, B)), 8.0)
-    assert drop_effects(core.handle_timeout(15.0)) == [DropParent(A, None)]
+    assert drop_effects(core.handle_timeout(15.0)) == [DropParent(A, "idle")]
 
 
 @pytest.mark.slow
@@ -943,8 +943,8 @@ def test_export_is_blocked_when_it_has_stalled() -> None:
 def test_former_parent_is_dropped_only_after_priority_piece() -> None:
     core = core_with_super_seeder()
     core.handle_event(DemandChanged(1 << 7), 0.0)
-    assert DropParent(A, None) not in core.handle_event(ParentsAssigned((B, C, D, E, F)), 0.0)
-    assert DropParent(A, None) in core.handle_event(PieceReceived(1), 0.1)
+    assert DropParent(A, "replaced") not in core.handle_event(ParentsAssigned((B, C, D, E, F)), 0.0)
+    assert DropParent(A, "replaced") in core.handle_event(PieceReceived(1), 0.1)
 
 
 def test_only_first_of_parallel_ranges_bypasses_suggestions() -> None:
