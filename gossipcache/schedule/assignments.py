@@ -140,6 +140,7 @@ class ParentAssigner:
             if not children:
                 del self._children_by_parent[parent]
         for parent in parents:
+            assert parent != child.node_id
             children = self._children_by_parent.setdefault(parent, {})
             children.setdefault(child.node_id, {})[child] = None
         child.parents = parents

@@ -496,6 +496,8 @@ class Scheduler:
 
     def _assign_parents(self, child: ChildSession, reason: AssignmentReason, now: float) -> bool:
         """Recompute the child's parents and return whether they changed."""
+        # Nothing would release the slots of a session that has been closed.
+        assert self._sessions.get_child(child.node_id, child.swarm_key) is child
         child.last_assigned_at = now
         self._ban_stalled_parents(child, now)
         self._schedule_reassignment(child, now + REASSIGN_INTERVAL_S)
@@ -579,7 +581,9 @@ class SessionTable:
     def add(self, child: ChildSession) -> None:
         """Add a session. The peer must not already have one in the same swarm."""
         self._update_piece_counts(child, 1)
+        assert self._total_pieces <= MAX_TOTAL_PIECES
         swarm = self._by_task.setdefault(child.task_id, {}).setdefault(child.blob_id, TaskSwarm())
+        assert child.node_id not in swarm.children
         swarm.children[child.node_id] = child
         self._by_peer.setdefault(child.node_id, {})[child.swarm_key] = child
         if child.have:
@@ -597,6 +601,7 @@ class SessionTable:
         sessions = self._by_peer[child.node_id]
         del sessions[child.swarm_key]
         if not sessions:
+            assert not self._pieces_by_peer[child.node_id]
             del self._by_peer[child.node_id]
             del self._pieces_by_peer[child.node_id]
 

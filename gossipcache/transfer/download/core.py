@@ -553,6 +553,7 @@ class DownloadCore:
             window = PIPELINE_DEPTH * connections
             self._parents[node] = ParentState(node, window, last_progress_at=now)
             effects.append(ConnectToParent(node, connections))
+        assert self._banned.isdisjoint(self._parents)
         return effects
 
     def _may_connect_to(self, node: NodeId, now: float) -> bool:
@@ -595,6 +596,7 @@ class DownloadCore:
             del self._in_flight[request.request_id]
             self._allow_hedging(request)
         self._picker.remove_parent(node)
+        self._check_request_counts()
 
     # Parent timeouts
 
@@ -668,6 +670,7 @@ class DownloadCore:
         )
         self._in_flight[request.request_id] = request
         parent.add_request(request, now)
+        assert len(self._in_flight) <= self._budget
         if parent.is_queued or parent.is_late:
             self._allow_hedging(request)
         self._limiter.consume(size, now)
@@ -677,6 +680,16 @@ class DownloadCore:
     def _remove_request(self, request: InFlightRequest) -> None:
         del self._in_flight[request.request_id]
         request.parent.remove_request(request)
+        self._check_request_counts()
+
+    def _check_request_counts(self) -> None:
+        """Assert that each request in flight occupies one connection of a current parent.
+
+        Like every assertion here, this concerns only our own bookkeeping. What a parent sends is
+        checked in `handle_event`, and must never be able to fail an assertion.
+        """
+        counts = (sum(parent.slots.values()) for parent in self._parents.values())
+        assert sum(counts) == len(self._in_flight)
 
     def _cancel_request(self, request: InFlightRequest) -> CancelPieceRequest:
         self._remove_request(request)
