@@ -175,15 +175,7 @@ class SwimCore:
             return []
         if sender == self.table.me.node_id:
             return []
-        newer: tuple[Signed, ...] = ()
-        # All loopback clusters share one cluster ID, so a datagram from a non-member may be meant
-        # for a node that used this port before us.
-        is_trusted = self._is_authenticated or self.table.get(sender) is not None
-        if is_trusted and (message.records or message.accusations):
-            records = self._drop_duplicate_updates(message.records)
-            accusations = self._drop_duplicate_updates(message.accusations)
-            self._apply_updates(records, accusations, now, source)
-            newer = self.state.find_refuting_records(accusations)
+        newer = self._apply_piggybacked_updates(message, source, now)
         sender_member = self.table.get(sender)
         if sender_member is not None:
             self._last_received_at = now
@@ -415,6 +407,20 @@ class SwimCore:
             )
         effects, self._effects = self._effects, []
         return effects
+
+    def _apply_piggybacked_updates(
+        self, message: Datagram, source: Address, now: float
+    ) -> tuple[Signed, ...]:
+        """Apply a datagram's updates, and return the records that refute its accusations."""
+        # All loopback clusters share one cluster ID, so a datagram from a non-member may be meant
+        # for a node that used this port before us.
+        is_trusted = self._is_authenticated or self.table.get(NodeId(message.sender)) is not None
+        if not (is_trusted and (message.records or message.accusations)):
+            return ()
+        records = self._drop_duplicate_updates(message.records)
+        accusations = self._drop_duplicate_updates(message.accusations)
+        self._apply_updates(records, accusations, now, source)
+        return self.state.find_refuting_records(accusations)
 
     def _drop_duplicate_updates(self, items: Iterable[T]) -> list[T]:
         """Return the updates that are not already in our broadcast queue."""

@@ -477,10 +477,8 @@ class DownloadCore:
         if self._finished:
             return None
         deadlines = [self._get_parent_deadline(parent) for parent in self._parents.values()]
-        if self._parents.keys() != set(self._assigned) and len(self._parents) < self._max_parents:
-            excluded = self._parents.keys() | self._banned
-            waiting = [node for node in self._assigned if node not in excluded]
-            deadlines += [self._backoffs[node].until for node in waiting if node in self._backoffs]
+        if len(self._parents) < self._max_parents:
+            deadlines += self._iter_reconnect_times()
         if self._throttled_until is not None:
             deadlines.append(self._throttled_until)
         elif self._has_buffer_budget() and self._picker.wanted:
@@ -492,7 +490,7 @@ class DownloadCore:
             if self._idle_since is not None and not self._may_request_unsuggested:
                 deadlines.append(self._idle_since + self._suggestion_timeout_s)
         deadlines.append(self._next_stall_check_at)
-        due = min(deadlines, default=inf)
+        due = min(deadlines)
         return None if due == inf else due
 
     def handle_timeout(self, now: float) -> list[Effect]:
@@ -555,6 +553,11 @@ class DownloadCore:
             effects.append(ConnectToParent(node, connections))
         assert self._banned.isdisjoint(self._parents)
         return effects
+
+    def _iter_reconnect_times(self) -> Iterator[float]:
+        for node, backoff in self._backoffs.items():
+            if node in self._assigned and self._may_connect_to(node, backoff.until):
+                yield backoff.until
 
     def _may_connect_to(self, node: NodeId, now: float) -> bool:
         is_backing_off = node in self._backoffs and now < self._backoffs[node].until
