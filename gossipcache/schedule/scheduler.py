@@ -78,7 +78,9 @@ class PushAssignment:
     message: AssignParents
 
 
-AssignmentReason = Literal["registered", "parent_failed", "waiting", "parent_offline", "rescored"]
+AssignmentReason = Literal[
+    "registered", "parent_failed", "waiting", "parent_offline", "rescored", "needs_nothing"
+]
 """What made the scheduler choose a child's parents. See docs/reference/logs.md."""
 
 
@@ -505,6 +507,7 @@ class Scheduler:
         for other in result.preempted:
             self._schedule_reassignment(other, now)
         if result.changed:
+            reason = reason if child.needed_pieces else "needs_nothing"
             self.decisions.append(Decision("parents assigned", child, child.parents, reason))
         return result.changed
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 
@@ -33,7 +32,7 @@ from gossipcache.protocol.messages.schedule import (
 from gossipcache.protocol.messages.transfer import MAX_SUGGESTED_HOLDERS
 from gossipcache.schedule.scheduler import PushAssignment, Scheduler
 from gossipcache.schedule.signing import verify_announcement
-from gossipcache.schedule.swarm_state import ClusterState, RecordView, RingView
+from gossipcache.schedule.swarm_state import ClusterState
 from gossipcache.system.concurrency import Wakeup, run_and_log_errors, supervise
 from gossipcache.system.decision_log import DecisionLog
 from gossipcache.system.env import Env
@@ -41,10 +40,7 @@ from gossipcache.system.metrics import Metrics
 
 
 class SchedulerServer:
-    """The service that runs a `Scheduler` on nodes with the scheduler role.
-
-    `record_of` looks up a task in this node's record replica.
-    """
+    """The service that runs a `Scheduler` on nodes with the scheduler role."""
 
     def __init__(
         self,
@@ -54,31 +50,15 @@ class SchedulerServer:
         transport: RpcTransport,
         metrics: Metrics,
         decisions: DecisionLog,
-        *,
-        record_of: Callable[[TaskId], RecordView | None],
-        ring: Callable[[], RingView],
-        is_alive: Callable[[NodeId], bool],
-        zone_of: Callable[[NodeId], str] = lambda _node: "",
-        list_restarting: Callable[[], set[NodeId]] = set,
-        repair_grace_period_s: float = 0.0,
-        iter_trusted_machines: Callable[[Iterable[NodeId]], Iterator[NodeId]] = iter,
+        cluster: ClusterState,
     ) -> None:
-        self._zone_of = zone_of
         self._env = env
         self._node_id = me
         self._cluster_id = cluster_id
         self._transport = transport
         self._metrics = metrics
         self._decisions = decisions
-        self._cluster = ClusterState(
-            record_of,
-            lambda task_id: ring().replicas(task_id),
-            is_alive,
-            zone_of,
-            list_restarting,
-            repair_grace_period_s,
-            iter_trusted_machines,
-        )
+        self._cluster = cluster
         self._scheduler = Scheduler(me, self._cluster, env.rng)
         self._outbox: deque[PushAssignment] = deque()
         self._wakeup = Wakeup()
@@ -156,8 +136,8 @@ class SchedulerServer:
             node for node in self._scheduler.list_complete_holders(task_id) if node != requester
         ]
         self._env.rng.shuffle(complete)
-        zone = self._zone_of(requester)
-        complete.sort(key=lambda node: self._zone_of(node) != zone)
+        zone = self._cluster.zone_of(requester)
+        complete.sort(key=lambda node: self._cluster.zone_of(node) != zone)
         return tuple(complete[:MAX_SUGGESTED_HOLDERS])
 
     async def _send_assignment(self, push: PushAssignment) -> None:

@@ -60,6 +60,7 @@ class ClusterState:
     """The scheduler's read-only view of records, the ring and membership."""
 
     record_of: Callable[[TaskId], RecordView | None]
+    """Looks up a task in this node's record replica."""
     replicas_of: Callable[[TaskId], tuple[NodeId, ...]]
     is_alive: Callable[[NodeId], bool]
     zone_of: Callable[[NodeId], str] = lambda _node: ""

@@ -25,7 +25,7 @@ MEMBERSHIP_MUTANTS = (
         name="suspicion-never-expires",
         breaks="an unresponsive member stays suspect forever",
         module="gossipcache.dht.membership.swim",
-        old="                self.state.on_suspicion_timeout(NodeId(node), now)",
+        old="                self.state.on_suspicion_timeout(node, now)",
         new="                pass",
         scenarios=("suspect-keeps-its-keys",),
     ),

@@ -202,11 +202,15 @@ class SchedulerCluster:
         self.clients[node_id] = client
         await nursery.start(client.run)
         if replica:
+            cluster = ClusterState(
+                record_of=records.get,
+                replicas_of=lambda task_id: self.ring.replicas(task_id),
+                is_alive=self.is_alive,
+                zone_of=lambda node: self.zones.get(node, ""),
+            )
             scheduler = SchedulerServer(
                 fake_env(seed=number), node_id, LOOPBACK_CLUSTER.cluster_id, transport, metrics,
-                decisions=DecisionLog(bytes.hex),
-                record_of=records.get, zone_of=lambda node: self.zones.get(node, ""),
-                ring=lambda: self.ring, is_alive=self.is_alive,
+                DecisionLog(bytes.hex), cluster,
             )  # fmt: skip
             self.schedulers[node_id] = scheduler
             await nursery.start(scheduler.run)

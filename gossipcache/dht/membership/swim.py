@@ -544,18 +544,18 @@ class SwimCore:
                 self.anti_entropy.on_sync_tick(now)
             case "reconnect-tick":
                 self.anti_entropy.on_reconnect_tick(now, is_isolated=self.is_isolated(now))
-            case "direct", int(sequence):
+            case "direct", sequence:
                 self._prober.start_indirect_probe(sequence, now)
-            case "probe", int(sequence):
+            case "probe", sequence:
                 failed = self._prober.on_probe_timeout(sequence)
                 if failed is not None:
                     self.state.mark_suspect(failed, now)
-            case "forward", int(sequence):
+            case "forward", sequence:
                 self._prober.on_forward_timeout(sequence)
-            case "suspicion", bytes(node):
-                self.state.on_suspicion_timeout(NodeId(node), now)
-            case "forget", bytes(node):
-                self.state.reap_member(NodeId(node))
+            case "suspicion", node:
+                self.state.on_suspicion_timeout(node, now)
+            case "forget", node:
+                self.state.reap_member(node)
             case "resync" | "heal" | ("refused", _):
                 pass  # Only a cooldown.
             case _:

@@ -63,6 +63,7 @@ from gossipcache.transfer.download.events import (
     PieceReceived,
     RecordPiece,
     ReportCorruption,
+    ReportSilence,
     RequestQueued,
     RequestRejected,
     SendHave,
@@ -476,7 +477,8 @@ class DownloadCore:
         """Return the time at which to call `handle_timeout`, or None if no timer is pending."""
         if self._finished:
             return None
-        deadlines = [self._get_parent_deadline(parent) for parent in self._parents.values()]
+        deadlines = [self._next_stall_check_at]
+        deadlines += map(self._get_parent_deadline, self._parents.values())
         if len(self._parents) < self._max_parents:
             deadlines += self._iter_reconnect_times()
         if self._throttled_until is not None:
@@ -489,7 +491,6 @@ class DownloadCore:
             ]
             if self._idle_since is not None and not self._may_request_unsuggested:
                 deadlines.append(self._idle_since + self._suggestion_timeout_s)
-        deadlines.append(self._next_stall_check_at)
         due = min(deadlines)
         return None if due == inf else due
 
@@ -623,10 +624,11 @@ class DownloadCore:
         ):
             fault = "busy"
         elif now >= self._get_silence_deadline(parent):
-            if parent.is_stalled:
-                fault = "silent"
-            parent.is_stalled = True
-            self._allow_hedging(*parent.requests.values())
+            if not parent.is_stalled:
+                parent.is_stalled = True
+                self._allow_hedging(*parent.requests.values())
+                return [ReportSilence(parent.node)]
+            fault = "silent"
         if fault is not None:
             self._penalize_parent(parent.node, fault, now)
             return self._drop_parent(parent, fault)

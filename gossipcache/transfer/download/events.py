@@ -209,6 +209,12 @@ class DropParent(Struct, frozen=True):
     reason: DropReason
 
 
+class ReportSilence(Struct, frozen=True):
+    """Log that a parent has stalled, so that its pieces are now requested from others too."""
+
+    parent: NodeId
+
+
 class ReportCorruption(Struct, frozen=True):
     """Tell a parent that one of `count` pieces that it sent was corrupt."""
 
@@ -247,6 +253,7 @@ Effect = (
     | RecordPiece
     | CancelPieceRequest
     | DropParent
+    | ReportSilence
     | ReportCorruption
     | SendHave
     | SendWant

@@ -299,7 +299,7 @@ def test_newly_assigned_parent_replaces_unassigned_parent() -> None:
     swarm.at(0.0, ParentsAssigned((A, B, C, D, E)))
     swarm.at(2.5, ParentsAssigned((B, C, D, E, F)))
     swarm.run()
-    assert swarm.dropped == {A: "idle"}
+    assert swarm.dropped == {A: "replaced"}
     assert parents[F].served
     assert swarm.finished_at is not None
 
