@@ -63,7 +63,7 @@ class ClusterState:
     """Looks up a task in this node's record replica."""
     replicas_of: Callable[[TaskId], tuple[NodeId, ...]]
     is_alive: Callable[[NodeId], bool]
-    zone_of: Callable[[NodeId], str] = lambda _node: ""
+    zone_of: Callable[[NodeId], str]
     """Returns a node's zone. Nodes without a configured zone all belong to the zone `""`."""
     list_restarting: Callable[[], set[NodeId]] = set
     """Returns the nodes that went down within the grace period, and are not gone for good."""
