@@ -164,16 +164,14 @@ def test_delete_refuses_home(
     assert run("export", "model", str(data), "--delete", "--force").code == 0
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("names", "code"), [(["onnx/model"], 0), ([".git/HEAD"], 2), (["x/1", "y/1", "z/1"], 2)]
-)
-def test_delete_drops_few_directories_when_many_files_are_common(
-    run: RunCli, daemon: EmbeddedDaemon, tmp_path: Path, names: list[str], code: int
+def test_delete_refuses_foreign_directory_however_many_files_are_common(
+    run: RunCli, daemon: EmbeddedDaemon, tmp_path: Path
 ) -> None:
-    publish(daemon, "a", "b", "c")
-    output = fill(tmp_path / "output", "a", "b", "c", *names)
-    assert run("export", "model", str(output), "--delete").code == code
+    boilerplate = "setup.py", "Makefile", "requirements.txt"
+    publish(daemon, *boilerplate)
+    output = fill(tmp_path / "output", *boilerplate, "thesis/chapter")
+    assert run("export", "model", str(output), "--delete").code == UsageError.exit_code
+    assert (output / "thesis/chapter").exists()
 
 
 @pytest.mark.slow

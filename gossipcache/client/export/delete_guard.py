@@ -32,8 +32,6 @@ if TYPE_CHECKING:
     from gossipcache.model.results import ResolveResult
     from gossipcache.protocol.outline import Outline
 
-MIN_COMMON_FILES = 3
-"""Unrelated directories often share `data` or `src`, but rarely the names of this many files."""
 _COMMON_NAME_PREFIXES = (b".", b"README", b"LICENSE")
 """Even unrelated directories have such names in common."""
 _CACHE_NAMES = (b".cache", b"__pycache__")
@@ -87,7 +85,7 @@ class DeleteGuard:
                 f"cannot delete the files in {path}: they seem unrelated to {cid!r}",
                 f"{hint} or add `force=True` to delete them",
             )
-        foreign = self._select_deletable(self.iter_foreign_paths(top_names, parents))
+        foreign = self._select_deletable(self.iter_foreign_paths(parents))
         if foreign:
             raise UsageError(
                 f"cannot delete the files in {path}: no export of {cid!r} has written"
@@ -95,13 +93,11 @@ class DeleteGuard:
                 f"{hint} keep them with `exclude=...`, or add `force=True` to delete them",
             )
 
-    def iter_foreign_paths(
-        self, top_names: Collection[bytes], parents: Collection[bytes]
-    ) -> Iterator[bytes]:
+    def iter_foreign_paths(self, parents: Collection[bytes]) -> Iterator[bytes]:
         """Yield the foreign directories that exist now, but nothing below them."""
         pending = set(self._foreign_paths)
         if not self._is_known:
-            pending |= self._select_doubtful(top_names)
+            pending.add(b"")  # The output itself.
         while pending:
             path = pending.pop()
             location = os.path.join(self._root, path)
@@ -110,18 +106,6 @@ class DeleteGuard:
                     pending |= {os.path.join(path, name) for name in _list_subdirectories(location)}
                 elif os.listdir(location):
                     yield path
-
-    def _select_doubtful(self, top_names: Collection[bytes]) -> set[bytes]:
-        """Return where the output may have foreign directories. The root is empty."""
-        directories = {
-            name for name in self._names if os.path.isdir(os.path.join(self._root, name))
-        }
-        common_files = _select_distinctive(self._names - directories).intersection(top_names)
-        dropped = directories.difference(top_names)
-        if len(common_files) >= MIN_COMMON_FILES and len(common_files) > len(dropped):
-            # This is another version, but a clone may have the only copy of a commit.
-            return dropped & {b".git"}
-        return {b""}
 
     def _select_deletable(self, paths: Iterable[bytes]) -> list[str]:
         """Return the paths at or below which `delete` would not spare everything."""

@@ -39,7 +39,7 @@ class OutputStatCache:
     def record_export(self, other_paths: Iterable[bytes] = ()) -> None:
         """Note that the directory holds the exported name; see `delete_guard`."""
         top_names, parents = list_top_names(self.known.paths), list_parent_paths(self.known.paths)
-        foreign_paths = self._guard.iter_foreign_paths(set(top_names), set(parents))
+        foreign_paths = self._guard.iter_foreign_paths(set(parents))
         self._saved = replace(
             self._saved,
             cid=self._request.task.cid,
