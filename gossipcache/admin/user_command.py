@@ -12,7 +12,7 @@ from gossipcache.admin.local_home import WarningCallback
 from gossipcache.home.login_shell import get_shell, is_true_at_login
 from gossipcache.system.build import compute_build_id, is_copy, locate_copies, protect_copy
 
-_FINDS_COMMAND = b"command -v gossipcache\n"
+_FINDS_COMMAND = b"command -v gossipcache"
 _COMMAND_HEADER = b"#!/bin/sh\n# Written by 'gossipcache cluster add'.\n"
 _PROFILE_LINE = b'\nexport PATH="$HOME/.local/bin:$PATH"  # Added by gossipcache cluster add.\n'
 _PROFILES = {

@@ -11,7 +11,9 @@ from gossipcache.home.directory import Home
 
 LOGIN_TIMEOUT_S = 15.0
 # Files such as `.bashrc` return early unless the shell is interactive, so we search their text.
-_SETS_HOME = b"""test -n "$GOSSIPCACHE_HOME" || grep -qs '^[^#]*GOSSIPCACHE_HOME=' ~/.*shrc\n"""
+_SETS_HOME = b"""test -n "$GOSSIPCACHE_HOME" || grep -qs '^[^#]*GOSSIPCACHE_HOME=' ~/.*shrc"""
+_SUCCESS_EXIT_CODE = 42
+"""Not 0, which a shell also returns if its profile exits early or consumes our input."""
 
 
 def get_shell() -> str:
@@ -23,13 +25,13 @@ def is_true_at_login(command: bytes) -> bool:
     with suppress(OSError, subprocess.TimeoutExpired):
         result = subprocess.run(
             [get_shell(), "-l"],
-            input=command,
+            input=b"%s && exit %d\n" % (command, _SUCCESS_EXIT_CODE),
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
             timeout=LOGIN_TIMEOUT_S,
             check=False,
         )
-        return result.returncode == 0
+        return result.returncode == _SUCCESS_EXIT_CODE
     return False
 
 
