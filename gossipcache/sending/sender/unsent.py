@@ -72,4 +72,4 @@ def _make_refused_error(names: str) -> SourceChanged:
 
 
 def _make_growing_error(names: str) -> SourceChanged:
-    return SourceGrowing(f"cannot send the end of {names}: still growing")
+    return SourceGrowing(f"cannot send the final state of {names}: still being written")
