@@ -32,13 +32,24 @@ from gossipcache.home.system_node import has_system_node
 from gossipcache.model.ids import parse_address
 from gossipcache.model.results import BootMethod, ErrorReport, MemberInfo
 from gossipcache.requests import InviteRequest, MembersRequest, PolicyRequest, StatusRequest
-from gossipcache.ssh import messages
 from gossipcache.ssh.connection import HostConnection
 from gossipcache.ssh.destinations import split_port
 from gossipcache.ssh.failures import describe_failure, raise_first_failure
 from gossipcache.ssh.install import Installer
 from gossipcache.ssh.known_hosts import KnownHost, read_known_hosts, remember_host
 from gossipcache.ssh.launcher import MAX_CONCURRENT_LOGINS, Launcher, SshOptions
+from gossipcache.ssh.messages.add import (
+    Dial,
+    Enroll,
+    Enrolled,
+    Inspect,
+    Isolated,
+    Listen,
+    Membership,
+    Reached,
+    Upgrade,
+)
+from gossipcache.ssh.messages.common import make_unexpected_error
 from gossipcache.system.build import compute_build_id
 
 INVITE_TTL_S = 600.0
@@ -80,7 +91,7 @@ class MemberStatus(Struct):
         self.state, self.sent_bytes, self.total_bytes = "installing", sent_bytes, size_bytes
 
 
-HostAction = Callable[[MemberStatus, HostConnection, messages.Membership], Awaitable[None]]
+HostAction = Callable[[MemberStatus, HostConnection, Membership], Awaitable[None]]
 
 
 @dataclass(frozen=True)
@@ -172,8 +183,8 @@ class HostVisitor:
                     status.install_bytes = status.sent_bytes
                     status.install_path = connection.install_path
                 try:
-                    await connection.send(messages.Inspect(self._cache_dir))
-                    await action(status, connection, await connection.receive(messages.Membership))
+                    await connection.send(Inspect(self._cache_dir))
+                    await action(status, connection, await connection.receive(Membership))
                 finally:
                     status.warnings = tuple(connection.warnings)
         except (GossipcacheError, OSError) as error:
@@ -185,7 +196,7 @@ async def check_hosts(home: Home, visitor: HostVisitor) -> None:
     """Fail the hosts that could not join the cluster that this machine is about to create."""
 
     async def check(
-        status: MemberStatus, connection: HostConnection, membership: messages.Membership
+        status: MemberStatus, connection: HostConnection, membership: Membership
     ) -> None:
         if membership.cluster_id is not None:
             raise _make_other_cluster_error(status.host)
@@ -193,7 +204,7 @@ async def check_hosts(home: Home, visitor: HostVisitor) -> None:
         await _check_reachable(status.host, connection, request.addresses)
         await connection.send(request)
         with trio.move_on_after(ENROLL_TIMEOUT_S):
-            if isinstance(await connection.receive_any(), messages.Reached):
+            if isinstance(await connection.receive_any(), Reached):
                 return
         raise make_isolation_error(status.host, "this machine", request.addresses[0])
 
@@ -204,9 +215,9 @@ async def check_hosts(home: Home, visitor: HostVisitor) -> None:
 
 async def _check_reachable(host: str, connection: HostConnection, seeds: tuple[str, ...]) -> None:
     """Raise `NodeUnreachable` if a node on `host` could join, but would then seem offline."""
-    await connection.send(messages.Listen(seeds))
+    await connection.send(Listen(seeds))
     with trio.move_on_after(ENROLL_TIMEOUT_S):
-        request = await connection.receive(messages.Dial)
+        request = await connection.receive(Dial)
         if not await can_reach(request):
             raise make_isolation_error("this machine", host, request.addresses[0])
         return
@@ -273,7 +284,7 @@ class Enrollment:
         await self._visitor.visit(statuses, self._update_host)
 
     async def _update_host(
-        self, status: MemberStatus, connection: HostConnection, membership: messages.Membership
+        self, status: MemberStatus, connection: HostConnection, membership: Membership
     ) -> None:
         if self._is_upgrade:
             await self._upgrade(status, connection, membership)
@@ -284,7 +295,7 @@ class Enrollment:
             request = InviteRequest(ttl_s=INVITE_TTL_S, uses=1)
             invite = await trio.to_thread.run_sync(self._client.send, request)
             await _check_reachable(status.host, connection, (self._address,))
-            enroll = messages.Enroll(invite=invite.code, settings=self._settings)
+            enroll = Enroll(invite=invite.code, settings=self._settings)
             await self._enroll(status, connection, enroll)
             status.state = "joined"
         elif membership.cluster_id != self._cluster_id:
@@ -292,18 +303,18 @@ class Enrollment:
         elif membership.is_outdated:
             raise UnsupportedVersion("its node runs another build", "add --upgrade to restart it")
         else:
-            await self._enroll(status, connection, messages.Enroll())
+            await self._enroll(status, connection, Enroll())
             status.state = "up to date" if membership.is_running else "started"
 
     async def _upgrade(
-        self, status: MemberStatus, connection: HostConnection, membership: messages.Membership
+        self, status: MemberStatus, connection: HostConnection, membership: Membership
     ) -> None:
         if membership.cluster_id != self._cluster_id or membership.node_id_hex not in self._members:
             status.skip("it is not a member")
         elif membership.obstacle and not membership.is_running:
             status.skip(f"it stays stopped, because {membership.obstacle}")
         elif membership.is_running and not membership.is_outdated:
-            await self._enroll(status, connection, messages.Upgrade())  # Its boot entry may be old.
+            await self._enroll(status, connection, Upgrade())  # Its boot entry may be old.
             status.state = "up to date"
         else:
             await self._restart(status, connection)
@@ -319,7 +330,7 @@ class Enrollment:
                 )
             status.state = "upgrading"
             try:
-                await self._enroll(status, connection, messages.Upgrade())
+                await self._enroll(status, connection, Upgrade())
             except GossipcacheError as error:
                 if not isinstance(error, HomeInUse):  # That node has not been stopped.
                     self.failed_upgrade = status.host
@@ -330,23 +341,23 @@ class Enrollment:
         self,
         status: MemberStatus,
         connection: HostConnection,
-        request: messages.Enroll | messages.Upgrade,
+        request: Enroll | Upgrade,
     ) -> None:
         with trio.move_on_after(ENROLL_TIMEOUT_S):
             await connection.send(request)
             match await connection.receive_any():
-                case messages.Enrolled() as enrolled:
+                case Enrolled() as enrolled:
                     self._record_enrollment(status, enrolled)
                     return
-                case messages.Isolated():
+                case Isolated():
                     raise make_isolation_error(status.host, "this machine", self._address)
                 case other:
-                    raise messages.make_unexpected_error(other)
+                    raise make_unexpected_error(other)
         raise TimedOut(
             "timed out waiting for its node", f"run 'gossipcache doctor' on {status.host}"
         )
 
-    def _record_enrollment(self, status: MemberStatus, enrolled: messages.Enrolled) -> None:
+    def _record_enrollment(self, status: MemberStatus, enrolled: Enrolled) -> None:
         status.boot_method, status.profile = enrolled.boot_method, enrolled.profile
         status.copied_settings = {
             key: value for key, value in self._settings.items() if key in enrolled.copied_keys

@@ -17,7 +17,7 @@ from gossipcache.client.autostart import read_settings
 from gossipcache.errors import NodeUnreachable
 from gossipcache.home.directory import Home
 from gossipcache.model.ids import MAX_MEMBER_ADDRESSES, Address, parse_address
-from gossipcache.ssh import messages
+from gossipcache.ssh.messages.add import Dial
 from gossipcache.system.sockets import TrioNetwork, TrioPort
 
 DIAL_TIMEOUT_S = 5.0
@@ -25,7 +25,7 @@ _TOKEN_BYTES = 16
 
 
 @asynccontextmanager
-async def listen_like_node(home: Home, seeds: Sequence[str] = ()) -> AsyncIterator[messages.Dial]:
+async def listen_like_node(home: Home, seeds: Sequence[str] = ()) -> AsyncIterator[Dial]:
     """Listen for the block, and yield the request that makes another machine connect.
 
     Args:
@@ -48,7 +48,7 @@ async def listen_like_node(home: Home, seeds: Sequence[str] = ()) -> AsyncIterat
         if settings["advertise"] is not None:
             addresses = [settings["advertise"]]
         nursery.start_soon(_send_tokens, port, token)
-        yield messages.Dial(tuple(map(str, addresses)), token)
+        yield Dial(tuple(map(str, addresses)), token)
         nursery.cancel_scope.cancel()
 
 
@@ -59,7 +59,7 @@ async def _send_tokens(port: TrioPort, token: bytes) -> None:
                 await stream.send_all(token)
 
 
-async def can_reach(request: messages.Dial) -> bool:
+async def can_reach(request: Dial) -> bool:
     """Return whether one of the addresses leads to the machine that has sent `request`."""
     reached = trio.Event()
 

@@ -19,8 +19,24 @@ from typing import TypeVar
 
 from gossipcache.errors import Interrupted, ProtocolError
 from gossipcache.home.host import identify_process
-from gossipcache.ssh import messages
-from gossipcache.ssh.messages import Message
+from gossipcache.ssh.codec import MessageParser, encode_message
+from gossipcache.ssh.messages.common import (
+    HEARTBEAT_INTERVAL_S,
+    MAX_LANES,
+    SILENCE_TIMEOUT_S,
+    AskNarrow,
+    AskStripe,
+    Finish,
+    Heartbeat,
+    Hello,
+    LanePipes,
+    Message,
+    Stripe,
+    Warn,
+    fit_text,
+    make_unexpected_error,
+)
+from gossipcache.ssh.messages.send import MAX_COMPARE_BYTES
 from gossipcache.ssh.striping import Merger, Splitter
 from gossipcache.system.build import is_copy, locate_copies
 
@@ -40,19 +56,17 @@ class SenderChannel:
     """Exchanges messages with the sender, and ends the process soon after the sender is gone."""
 
     def __init__(self) -> None:
-        self._parser = messages.MessageParser(messages.MAX_COMPARE_BYTES)
+        self._parser = MessageParser(MAX_COMPARE_BYTES)
         self._inbox: deque[tuple[Message, int]] = deque()
         self._inbox_bytes = 0
         self._inbox_changed = threading.Condition()
         self._send_lock = threading.Lock()
         self._exit_lock = threading.Lock()
         self._input, self._output = _STDIN, _STDOUT
-        self._lanes = [os.pipe() for _ in range(messages.MAX_LANES - 1)]
+        self._lanes = [os.pipe() for _ in range(MAX_LANES - 1)]
         self._splitter: Splitter | None = None
-        install_path = messages.fit_text(locate_copies()) if is_copy() else ""
-        self.send(
-            messages.Hello(find_spec("numpy") is not None, install_path, self._describe_lanes())
-        )
+        install_path = fit_text(locate_copies()) if is_copy() else ""
+        self.send(Hello(find_spec("numpy") is not None, install_path, self._describe_lanes()))
         threading.Thread(target=self._read_messages, daemon=True).start()
         threading.Thread(target=self._send_heartbeats, daemon=True).start()
 
@@ -70,7 +84,7 @@ class SenderChannel:
         _widen_pipe(_STDOUT)
 
     def send(self, message: Message) -> None:
-        frame = messages.encode_message(message)
+        frame = encode_message(message)
         # srun holds back output until the end of a line, and the sender's parser skips this byte.
         # With --unbuffered, srun would instead make our stdout a terminal.
         frame += b"\n"
@@ -83,11 +97,11 @@ class SenderChannel:
             while data:
                 data = data[os.write(self._output, data) :]
 
-    def _describe_lanes(self) -> messages.LanePipes:
+    def _describe_lanes(self) -> LanePipes:
         pipes = tuple((reader, os.fstat(reader).st_ino) for reader, _ in self._lanes)
         exit_reader, _ = os.pipe()  # The other end stays open until we exit.
         process = identify_process(os.getpid())
-        return messages.LanePipes(process.boot_id, process.pid, pipes, exit_reader)
+        return LanePipes(process.boot_id, process.pid, pipes, exit_reader)
 
     def _stripe_input(self, indexes: tuple[int, ...]) -> None:
         readers = [self._lanes[index][0] for index in indexes]
@@ -96,7 +110,7 @@ class SenderChannel:
     def _stripe_output(self, indexes: tuple[int, ...]) -> None:
         writers = [self._lanes[index][1] for index in indexes]
         with self._send_lock:
-            self._write(messages.encode_message(messages.Stripe(indexes)))
+            self._write(encode_message(Stripe(indexes)))
             self._splitter = Splitter([os.dup(_STDOUT), *writers])
             self._output = self._splitter.descriptor
         _widen_pipe(self._output)
@@ -104,7 +118,7 @@ class SenderChannel:
     def warn(self, message: str, hint: str | None = None) -> None:
         """Show a warning to the sender's user."""
         text = f"{message}; {hint}" if hint else message
-        self.send(messages.Warn(messages.fit_text(text)))
+        self.send(Warn(fit_text(text)))
 
     @contextmanager
     def defer_exit(self) -> Iterator[None]:
@@ -128,9 +142,9 @@ class SenderChannel:
             self._inbox_changed.notify_all()
         if isinstance(message, kinds):
             return message
-        if isinstance(message, messages.Finish):
+        if isinstance(message, Finish):
             raise Interrupted("the sender has stopped")
-        raise messages.make_unexpected_error(message)
+        raise make_unexpected_error(message)
 
     def sleep(self, duration_s: float) -> None:
         """Wait while no message is expected. Raises `Interrupted` once the sender is gone."""
@@ -145,14 +159,14 @@ class SenderChannel:
             while self._wait_for_room() and (data := self._read_before_timeout()):
                 for message, size_bytes in self._parser.feed(data):
                     self._deliver(message, size_bytes)
-        self._deliver(messages.Finish(), 0)
+        self._deliver(Finish(), 0)
         # The main thread may be hashing a large file, or waiting for a disk.
         time.sleep(EXIT_TIMEOUT_S)
         with self._exit_lock:
             os._exit(Interrupted.exit_code)
 
     def _read_before_timeout(self) -> bytes:
-        is_readable, _, _ = select.select([self._input], [], [], messages.SILENCE_TIMEOUT_S)
+        is_readable, _, _ = select.select([self._input], [], [], SILENCE_TIMEOUT_S)
         return os.read(self._input, _READ_BYTES) if is_readable else b""
 
     def _wait_for_room(self) -> bool:
@@ -165,14 +179,14 @@ class SenderChannel:
 
     def _deliver(self, message: Message, size_bytes: int) -> None:
         match message:
-            case messages.Heartbeat():
+            case Heartbeat():
                 pass
-            case messages.Stripe(indexes):
+            case Stripe(indexes):
                 self._stripe_input(indexes)
-            case messages.AskStripe(indexes):
+            case AskStripe(indexes):
                 # On a dead link it would block, and this thread has to notice the silence.
                 threading.Thread(target=self._stripe_output, args=(indexes,), daemon=True).start()
-            case messages.AskNarrow():
+            case AskNarrow():
                 if self._splitter is not None:
                     self._splitter.narrow()
             case _:
@@ -183,8 +197,8 @@ class SenderChannel:
 
     def _send_heartbeats(self) -> None:
         while True:
-            time.sleep(messages.HEARTBEAT_INTERVAL_S)
-            self.send(messages.Heartbeat())
+            time.sleep(HEARTBEAT_INTERVAL_S)
+            self.send(Heartbeat())
 
 
 def _widen_pipe(descriptor: int) -> None:

@@ -29,9 +29,25 @@ from gossipcache.errors import (
     UnsupportedVersion,
     from_code,
 )
-from gossipcache.ssh import messages
+from gossipcache.ssh.codec import MessageParser, encode_message
 from gossipcache.ssh.launcher import Launcher
-from gossipcache.ssh.messages import SILENCE_TIMEOUT_S, Message
+from gossipcache.ssh.messages.common import (
+    HEARTBEAT_INTERVAL_S,
+    MAX_FIXED_MESSAGE_BYTES,
+    SILENCE_TIMEOUT_S,
+    AskNarrow,
+    AskStripe,
+    Failed,
+    Finish,
+    Heartbeat,
+    Hello,
+    LanePipes,
+    Message,
+    Stripe,
+    Warn,
+    make_unexpected_error,
+)
+from gossipcache.ssh.messages.send import BLOCK_BYTES
 from gossipcache.ssh.striping import Merger, Splitter
 from gossipcache.system.chunks import ByteProgressCallback, ignore_progress
 from gossipcache.system.concurrency import unwrap_single_error
@@ -84,7 +100,7 @@ async def open_connection(
     launcher: Launcher,
     host: str,
     script: Sequence[str] = (),
-    max_message_bytes: int = messages.MAX_FIXED_MESSAGE_BYTES,
+    max_message_bytes: int = MAX_FIXED_MESSAGE_BYTES,
     *,
     is_source: bool = False,
 ) -> AsyncIterator[HostConnection]:
@@ -158,10 +174,10 @@ class HostConnection:
         self._send_lock = trio.Lock()
         self._paced_until = -math.inf
         self._read_bytes = _SEND_CHUNK_BYTES
-        self._parser = messages.MessageParser(max_message_bytes, is_from_host=True)
+        self._parser = MessageParser(max_message_bytes, is_from_host=True)
         self._inbox: deque[Message] = deque()
         self._has_answered = trio.Event()
-        self._lane_pipes: messages.LanePipes | None = None
+        self._lane_pipes: LanePipes | None = None
         self._incoming_lanes: list[IO[bytes]] = []
         self._splitter: Splitter | None = None
         self._merger: Merger | None = None
@@ -177,7 +193,7 @@ class HostConnection:
     async def send(self, message: Message) -> None:
         """Send a message. If the host is gone, the next `receive` explains why."""
         self._log_message("sending", message)
-        await self.upload(messages.encode_message(message))
+        await self.upload(encode_message(message))
 
     async def send_without_timeout(self, message: Message, rate: int | None) -> None:
         """Send a message, at most at `rate` bytes per second.
@@ -186,7 +202,7 @@ class HostConnection:
         the host is lost.
         """
         self._log_message("sending", message)
-        view = memoryview(messages.encode_message(message))
+        view = memoryview(encode_message(message))
         step = len(view) if rate is None else max(1, int(rate * _PACING_INTERVAL_S))
         async with self._send_lock:
             for start in range(0, len(view), step):
@@ -203,14 +219,14 @@ class HostConnection:
 
     def widen_pipes(self) -> None:
         """Let whole blocks pass in one call. The kernel allows a user only so many wide pipes."""
-        self._read_bytes = messages.BLOCK_BYTES
+        self._read_bytes = BLOCK_BYTES
         for pipe in (self._stdin, self._stdout):
             with suppress(OSError):
-                fcntl.fcntl(pipe.fileno(), fcntl.F_SETPIPE_SZ, messages.BLOCK_BYTES)
+                fcntl.fcntl(pipe.fileno(), fcntl.F_SETPIPE_SZ, BLOCK_BYTES)
 
     def _log_message(self, verb: str, message: Message) -> None:
         # Only the type is logged, because some messages carry credentials.
-        if not isinstance(message, messages.Heartbeat):
+        if not isinstance(message, Heartbeat):
             _log.debug("%s: %s %s", self.host, verb, type(message).__name__)
 
     async def upload(self, data: Buffer, progress: ByteProgressCallback = ignore_progress) -> None:
@@ -231,7 +247,7 @@ class HostConnection:
     def _get_timeout_s(self) -> float:
         return SILENCE_TIMEOUT_S if self._has_answered.is_set() else self._start_timeout_s
 
-    def take_lane_pipes(self) -> messages.LanePipes | None:
+    def take_lane_pipes(self) -> LanePipes | None:
         """Return the pipes that the host has offered, which can be used only once."""
         pipes, self._lane_pipes = self._lane_pipes, None
         return pipes
@@ -240,11 +256,11 @@ class HostConnection:
         """Spread one direction over further `lanes`, which are keyed as in `LanePipes`."""
         if is_pull:
             self._incoming_lanes = list(lanes.values())
-            await self.send(messages.AskStripe(tuple(lanes)))
+            await self.send(AskStripe(tuple(lanes)))
             return
         async with self._send_lock:
             with suppress(trio.BrokenResourceError):
-                await self._stdin.send_all(messages.encode_message(messages.Stripe(tuple(lanes))))
+                await self._stdin.send_all(encode_message(Stripe(tuple(lanes))))
             self._splitter = Splitter([_detach(self._stdin), *map(_detach, lanes.values())])
             self._stdin = trio.lowlevel.FdStream(self._splitter.descriptor)
         self.widen_pipes()
@@ -259,7 +275,7 @@ class HostConnection:
     async def narrow(self) -> None:
         """Stop using the further lanes."""
         if self._splitter is None:
-            await self.send(messages.AskNarrow())
+            await self.send(AskNarrow())
         else:
             self._splitter.narrow()
 
@@ -289,7 +305,7 @@ class HostConnection:
         """Return the next message, which must be of this `kind`. See `receive_any` for errors."""
         message = await self.receive_any()
         if not isinstance(message, kind):
-            raise messages.make_unexpected_error(message)
+            raise make_unexpected_error(message)
         return message
 
     async def receive_any(self) -> Message:
@@ -302,19 +318,19 @@ class HostConnection:
         """
         while True:
             match await self._read_message():
-                case messages.Heartbeat():
+                case Heartbeat():
                     continue
-                case messages.Hello() as hello:
+                case Hello() as hello:
                     self._lane_pipes = hello.lane_pipes
                     return hello
-                case messages.Stripe() if self._incoming_lanes:
+                case Stripe() if self._incoming_lanes:
                     self._merge_lanes()
-                case messages.Warn(text):
+                case Warn(text):
                     self.warnings.append(text)
-                case messages.Failed(Interrupted.code, text):
+                case Failed(Interrupted.code, text):
                     # It has not heard from us for too long, or is shutting down.
                     raise NodeUnreachable(text, "run the same command again to resume")
-                case messages.Failed(code, text, hint):
+                case Failed(code, text, hint):
                     self.has_reported_failure = True
                     raise from_code(code, text, hint)
                 case message:
@@ -372,15 +388,15 @@ class HostConnection:
     async def finish(self) -> None:
         """Let the host clean up, and wait until it has."""
         with trio.move_on_after(FINISH_TIMEOUT_S), suppress(GossipcacheError):
-            await self.send(messages.Finish())
+            await self.send(Finish())
             while True:  # The end of the stream raises an error.
                 await self.receive_any()
 
     async def send_heartbeats(self) -> None:
         await self._has_answered.wait()
         while True:
-            await trio.sleep(messages.HEARTBEAT_INTERVAL_S)
-            await self.send(messages.Heartbeat())
+            await trio.sleep(HEARTBEAT_INTERVAL_S)
+            await self.send(Heartbeat())
 
     async def collect_stderr(self) -> None:
         """Keep the end of stderr, and log each line. It includes the host's own log."""

@@ -10,8 +10,8 @@ import trio
 from msgspec.structs import replace
 
 from gossipcache.model.results import FileChange, HostStatus
-from gossipcache.ssh import messages
 from gossipcache.ssh.destinations import Destination
+from gossipcache.ssh.messages.send import Done
 from gossipcache.system.filesystem import decode_path
 
 StatusCallback = Callable[[HostStatus], None]
@@ -49,7 +49,7 @@ class HostRow:
     def report_upload(self, sent_bytes: int, size_bytes: int) -> None:
         self.update(state="installing", done_bytes=sent_bytes, total_bytes=size_bytes)
 
-    def complete(self, done: messages.Done, *, network_bytes: int, wire_bytes: int) -> None:
+    def complete(self, done: Done, *, network_bytes: int, wire_bytes: int) -> None:
         self.update(
             state="done",
             done_bytes=self.status.total_bytes,

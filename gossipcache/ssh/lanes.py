@@ -8,9 +8,9 @@ import subprocess
 
 import trio
 
-from gossipcache.ssh import messages
 from gossipcache.ssh.connection import HostConnection, wait_for_process
 from gossipcache.ssh.launcher import Launcher
+from gossipcache.ssh.messages.common import LanePipes
 
 _log = logging.getLogger(__name__)
 
@@ -69,7 +69,7 @@ class Lanes:
         await self._connection.narrow()
 
     async def _run_lane(
-        self, pipes: messages.LanePipes, index: int, task_status: trio.TaskStatus[None]
+        self, pipes: LanePipes, index: int, task_status: trio.TaskStatus[None]
     ) -> None:
         descriptor, inode = pipes.pipes[index]
         direction = "pull" if self._is_pull else "push"

@@ -11,7 +11,7 @@ import pytest
 from bench.measure import MIB
 from bench.netns import Machine
 from bench.ssh_hosts import SshNetwork, create_ssh_network
-from gossipcache.ssh.messages import HOST_PORT
+from gossipcache.ssh.messages.send import HOST_PORT
 from tests.fakes.hosts import describe
 
 pytestmark = pytest.mark.slow

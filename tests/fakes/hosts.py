@@ -16,7 +16,7 @@ from gossipcache.files.stat_cache import CLOCK_TICK_NS
 from gossipcache.model.path_filter import ALL_PATHS
 from gossipcache.model.results import HostStatus
 from gossipcache.sending.sender.source import Source
-from gossipcache.ssh.messages import FeedOptions, Scan
+from gossipcache.ssh.messages.send import FeedOptions, Scan
 
 MIB = 2**20
 FAKE_SSH = """\

@@ -21,8 +21,18 @@ from gossipcache.model.path_filter import ALL_PATHS
 from gossipcache.model.results import HostStatus, SendSummary
 from gossipcache.protocol.listing import FileEntry, build_listing, encode_listing
 from gossipcache.sending.sender import stream
-from gossipcache.ssh import messages
-from gossipcache.ssh.messages import BLOCK_BYTES, Batch, Block
+from gossipcache.ssh.codec import MessageParser, encode_message
+from gossipcache.ssh.messages.common import Failed, Message
+from gossipcache.ssh.messages.send import (
+    BLOCK_BYTES,
+    Batch,
+    Block,
+    Compare,
+    Inventory,
+    Prepare,
+    Probe,
+    hash_batch,
+)
 from gossipcache.system.build import compute_build_id
 from gossipcache.system.compression import compress_block
 from tests.fakes.hosts import MIB, FakeHosts, create_files, describe, interrupt_send, send_to_both
@@ -153,12 +163,10 @@ def start_host(directory: Path) -> Iterator[subprocess.Popen[bytes]]:
         listing = zlib.compress(encode_listing(LISTING))
         names = "delete", "dry_run", "lists_changes", "checksum"
         flags: dict[str, Any] = dict.fromkeys(names, False)
-        compare = messages.Compare(
-            "run", 0, "a", bytes(directory), listing, path_filter=ALL_PATHS, **flags
-        )
+        compare = Compare("run", 0, "a", bytes(directory), listing, path_filter=ALL_PATHS, **flags)
         write_messages(host, compare)
-        read_message(host, messages.Inventory)
-        write_messages(host, messages.Prepare((), (SMALL, LARGE), (), 0, streamed=(SMALL, LARGE)))
+        read_message(host, Inventory)
+        write_messages(host, Prepare((), (SMALL, LARGE), (), 0, streamed=(SMALL, LARGE)))
         try:
             yield host
         finally:
@@ -168,16 +176,16 @@ def start_host(directory: Path) -> Iterator[subprocess.Popen[bytes]]:
                 host.stdin.close()
 
 
-def write_messages(host: subprocess.Popen[bytes], *sent: messages.Message) -> None:
+def write_messages(host: subprocess.Popen[bytes], *sent: Message) -> None:
     assert host.stdin is not None
     with suppress(BrokenPipeError):
-        host.stdin.writelines(map(messages.encode_message, sent))
+        host.stdin.writelines(map(encode_message, sent))
         host.stdin.flush()
 
 
-def read_message(host: subprocess.Popen[bytes], kind: type[messages.Message]) -> Any:
+def read_message(host: subprocess.Popen[bytes], kind: type[Message]) -> Any:
     assert host.stdout is not None
-    parser = messages.MessageParser(MIB)
+    parser = MessageParser(MIB, is_from_host=True)
     while data := host.stdout.read(1):
         for message, _ in parser.feed(data):
             if isinstance(message, kind):
@@ -186,7 +194,7 @@ def read_message(host: subprocess.Popen[bytes], kind: type[messages.Message]) ->
 
 
 BOMB = memoryview(compress_block(b"x" * 64 * MIB) or b"")
-ATTACKS: dict[str, tuple[messages.Message, str]] = {
+ATTACKS: dict[str, tuple[Message, str]] = {
     "false file digest": (Block(LARGE, 0, bytes(32), "plain", memoryview(BLOCK)), "integrity"),
     "false batch digest": (
         Batch((SMALL,), {}, bytes(32), "plain", memoryview(b"abc")),
@@ -198,7 +206,7 @@ ATTACKS: dict[str, tuple[messages.Message, str]] = {
     ),
     "block out of order": (Block(LARGE, BLOCK_BYTES, b"", "zeros"), "protocol"),
     "unknown file": (Block(7, 0, b"", "zeros"), "protocol"),
-    "unknown original": (Batch((), {SMALL: b"?"}, messages.hash_batch([]), "plain"), "protocol"),
+    "unknown original": (Batch((), {SMALL: b"?"}, hash_batch([]), "plain"), "protocol"),
     "huge message": (Block(LARGE, 0, b"", "plain", memoryview(bytes(8 * MIB))), "interrupted"),
 }
 
@@ -208,13 +216,13 @@ def test_host_refuses_invalid_chunk(hosts: FakeHosts, attack: str) -> None:
     message, code = ATTACKS[attack]
     with start_host(hosts.a) as host:
         write_messages(host, message)
-        assert read_message(host, messages.Failed).code == code
+        assert read_message(host, Failed).code == code
     assert not (hosts.a / "model").exists()
 
 
 def test_host_stops_reading_when_sender_floods_it(hosts: FakeHosts) -> None:
     """The host cannot answer, because we do not read. It must not queue our messages meanwhile."""
-    flood = bytes(messages.encode_message(messages.Probe(bytes(32)))) * 1000
+    flood = bytes(encode_message(Probe(bytes(32)))) * 1000
     with start_host(hosts.a) as host:
         assert host.stdin is not None
         os.set_blocking(host.stdin.fileno(), False)

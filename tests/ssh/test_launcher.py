@@ -13,8 +13,9 @@ import pytest
 
 from gossipcache import send
 from gossipcache.errors import UsageError
-from gossipcache.ssh import launcher, messages
+from gossipcache.ssh import launcher
 from gossipcache.ssh.launcher import Launcher
+from gossipcache.ssh.messages.common import SILENCE_TIMEOUT_S
 from tests.fakes.hosts import FakeHosts
 
 NODE_PACKAGES = {"cryptography", "nacl", "numpy", "h11", "rich", "gossipcache.node"}
@@ -53,7 +54,7 @@ def test_early_login_is_used_unless_the_scan_took_too_long(
     max_age_s: float,
     count: int,
 ) -> None:
-    assert launcher.MAX_EARLY_LOGIN_AGE_S < messages.SILENCE_TIMEOUT_S
+    assert launcher.MAX_EARLY_LOGIN_AGE_S < SILENCE_TIMEOUT_S
     monkeypatch.setattr(launcher, "MAX_EARLY_LOGIN_AGE_S", max_age_s)
     [status] = send(__file__, "a:data", rsh=hosts.rsh)
     assert status.state == "done"

@@ -43,7 +43,6 @@ from gossipcache.requests import (
     StatusRequest,
     TaskQuery,
 )
-from gossipcache.ssh import messages
 from gossipcache.ssh.connection import HostConnection
 from gossipcache.ssh.destinations import Destination, expand_hosts
 from gossipcache.ssh.failures import describe_failure, raise_failures
@@ -51,6 +50,9 @@ from gossipcache.ssh.host_row import HostRow, StatusCallback
 from gossipcache.ssh.install import Installer
 from gossipcache.ssh.known_hosts import read_known_hosts, recall_options
 from gossipcache.ssh.launcher import MAX_CONCURRENT_LOGINS, Launcher, SshOptions
+from gossipcache.ssh.messages.common import make_unexpected_error
+from gossipcache.ssh.messages.export import Export, Exported, Exporting
+from gossipcache.ssh.messages.send import MAX_SOURCE_MESSAGE_BYTES
 from gossipcache.ssh.reconnector import Reconnector
 from gossipcache.system.concurrency import run_with_background
 from gossipcache.system.signals import run_interruptibly
@@ -104,7 +106,7 @@ class RemoteExport:
         )
         self._logins = trio.CapacityLimiter(MAX_CONCURRENT_LOGINS)
         self._rows: list[HostRow] = []
-        self._results: list[messages.Exported] = []
+        self._results: list[Exported] = []
         self._is_cancelled = False
 
     def run(
@@ -210,7 +212,7 @@ class RemoteExport:
     ) -> None:
         """Finish `row`, or return after an outage, when the next login is due."""
         host = row.destination.host
-        connecting = installer.connect(host, row.report_upload, messages.MAX_SOURCE_MESSAGE_BYTES)
+        connecting = installer.connect(host, row.report_upload, MAX_SOURCE_MESSAGE_BYTES)
         connection: HostConnection | None = None
         try:
             async with AsyncExitStack() as stack:
@@ -236,26 +238,24 @@ class RemoteExport:
     ) -> None:
         host = row.destination.host
         row.update(state="comparing")
-        await connection.send(
-            messages.Export(msgspec.msgpack.encode(replace(self._job, host=host)))
-        )
+        await connection.send(Export(msgspec.msgpack.encode(replace(self._job, host=host))))
         with trio.move_on_after((self._timeout_s or math.inf) + TIMEOUT_GRACE_S):
             while True:
                 answer = await connection.receive_any()
                 while connection.warnings:
                     warn(f"{host}: {connection.warnings.popleft()}")
                 match answer:
-                    case messages.Exporting(done_bytes, total_bytes):
+                    case Exporting(done_bytes, total_bytes):
                         row.update(
                             state="receiving", done_bytes=done_bytes, total_bytes=total_bytes
                         )
-                    case messages.Exported(done, _, network_bytes):
+                    case Exported(done, _, network_bytes):
                         self._results.append(answer)
                         row.update(is_cached=not network_bytes)
                         row.complete(done, network_bytes=network_bytes, wire_bytes=done.wire_bytes)
                         return
                     case _:
-                        raise messages.make_unexpected_error(answer)
+                        raise make_unexpected_error(answer)
         raise TimedOut(
             f"it has not finished within {self._timeout_s:g} s",
             "check its disk, or allow more time with `timeout_s`",

@@ -23,8 +23,9 @@ from gossipcache.model.hints import COMMAND_PATTERN, format_command
 from gossipcache.model.path_filter import PathFilter
 from gossipcache.model.results import ExportResult, Progress
 from gossipcache.requests import PolicyRequest, StatusRequest, TaskQuery
-from gossipcache.ssh import messages
 from gossipcache.ssh.channel import SenderChannel
+from gossipcache.ssh.messages.export import Export, Exported, Exporting
+from gossipcache.ssh.messages.send import Done
 from gossipcache.system.build import compute_build_id
 from gossipcache.system.filesystem import encode_path
 
@@ -44,7 +45,7 @@ class ExportJob(msgspec.Struct, frozen=True, kw_only=True):
     """The name by which the user knows this machine."""
 
 
-def serve_export(channel: SenderChannel, request: messages.Export) -> None:
+def serve_export(channel: SenderChannel, request: Export) -> None:
     """Run the export, if this machine is a member of the sender's cluster."""
     job = msgspec.msgpack.decode(request.job, type=ExportJob)
     warning_handler.set(channel.warn)
@@ -101,11 +102,11 @@ def _report_progress(channel: SenderChannel, progress: Progress) -> None:
     channel.sleep(0)  # This ends the export if the sender is gone.
     if progress.waits_for:
         channel.warn(f"waiting for {progress.waits_for}")
-    channel.send(messages.Exporting(progress.done_bytes, progress.total_bytes))
+    channel.send(Exporting(progress.done_bytes, progress.total_bytes))
 
 
-def _describe_result(result: ExportResult, sender_node: str) -> messages.Exported:
-    done = messages.Done(
+def _describe_result(result: ExportResult, sender_node: str) -> Exported:
+    done = Done(
         result.added,
         result.updated,
         result.deleted,
@@ -114,7 +115,7 @@ def _describe_result(result: ExportResult, sender_node: str) -> messages.Exporte
         path=os.fsencode(result.path),
     )
     from_sender = [source for source in result.sources if source.node == sender_node]
-    return messages.Exported(
+    return Exported(
         done,
         size=result.size,
         network_bytes=result.network_bytes,

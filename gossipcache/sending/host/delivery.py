@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 from gossipcache.sending.host.output import Output
 from gossipcache.sending.host.partial import PartialDirectory
-from gossipcache.ssh import messages
 from gossipcache.ssh.channel import SenderChannel
+from gossipcache.ssh.messages.send import Compare, Done, Prepare, Removed
 
 
 @dataclass
@@ -16,8 +16,8 @@ class Delivery:
     """An update whose plan is known. The methods block."""
 
     channel: SenderChannel
-    request: messages.Compare
-    plan: messages.Prepare
+    request: Compare
+    plan: Prepare
     output: Output
     partial: PartialDirectory
     locks: ExitStack
@@ -26,10 +26,10 @@ class Delivery:
 
     def remove_old_files(self) -> None:
         if self.needs_room:
-            self.channel.send(messages.Removed(self.output.find_old_files().remove()))
+            self.channel.send(Removed(self.output.find_old_files().remove()))
             self.needs_room = False
 
-    def finish(self, done: messages.Done) -> None:
+    def finish(self, done: Done) -> None:
         """Let the next command have the committed output, and tell the sender.
 
         We may serve other hosts for long. One of them may be waiting for that very command.

@@ -20,7 +20,7 @@ import msgspec
 
 from gossipcache.errors import NoSpace
 from gossipcache.files.reserved_names import LOCK_SUFFIX, derive_reserved_name
-from gossipcache.ssh.messages import MAX_TEXT_CHARS
+from gossipcache.ssh.messages.common import MAX_TEXT_CHARS
 from gossipcache.system.disk import OsDisk, OsFile
 
 _NO_FLOCK_ERRNOS = (errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP, 524)

@@ -26,7 +26,7 @@ from gossipcache.errors import IntegrityError
 from gossipcache.files.tree_update import TreeUpdate
 from gossipcache.model.results import ChangeAction
 from gossipcache.protocol.listing import DirectoryEntry, FileEntry, Listing, SymlinkEntry
-from gossipcache.ssh.messages import Done, Prepare, Shortfall
+from gossipcache.ssh.messages.send import Done, Prepare, Shortfall
 from gossipcache.system.chunks import has_same_bytes, ignore_progress
 from gossipcache.system.disk import MAX_FOLLOWED_SYMLINKS, OsDisk
 from gossipcache.system.filesystem import decode_path, get_parent_path

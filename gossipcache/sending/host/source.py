@@ -12,15 +12,26 @@ import trio
 from gossipcache.errors import GossipcacheError, normalize_error
 from gossipcache.sending.sender.feeder import LocalFeeder, open_feeder
 from gossipcache.sending.sender.source import Source
-from gossipcache.ssh import messages
 from gossipcache.ssh.channel import SenderChannel
 from gossipcache.ssh.failures import raise_first_failure
+from gossipcache.ssh.messages.common import Finish, Message, make_failure
+from gossipcache.ssh.messages.send import (
+    AskReport,
+    AskRetry,
+    Feed,
+    FeedMessage,
+    Relayed,
+    Retry,
+    Scan,
+    Scanned,
+    StopFeeding,
+)
 from gossipcache.system.signals import run_interruptibly
 
 MAX_WAITING_ANSWERS = 64
 
 
-def serve_source(channel: SenderChannel, request: messages.Scan) -> None:
+def serve_source(channel: SenderChannel, request: Scan) -> None:
     """Scan the source, and feed the logins that the user's command names."""
     source = Source([os.path.expanduser(os.fsdecode(path)) for path in request.paths], request)
     for warning in source.tree.list_warnings():
@@ -44,14 +55,12 @@ class _RelayedLink:
         self._channel = channel
         self._login = login
         self.cancel_scope = trio.CancelScope()
-        self.add_answer, self.answers = trio.open_memory_channel[messages.PlainMessage](
-            MAX_WAITING_ANSWERS
-        )
+        self.add_answer, self.answers = trio.open_memory_channel[FeedMessage](MAX_WAITING_ANSWERS)
 
-    async def send(self, message: messages.PlainMessage) -> None:
-        await trio.to_thread.run_sync(self._channel.send, messages.Relayed(self._login, message))
+    async def send(self, message: FeedMessage) -> None:
+        await trio.to_thread.run_sync(self._channel.send, Relayed(self._login, message))
 
-    async def receive(self) -> messages.PlainMessage:
+    async def receive(self) -> FeedMessage:
         return await self.answers.receive()
 
 
@@ -62,45 +71,45 @@ class _FeedServer:
         self._links: dict[int, _RelayedLink] = {}
 
     async def run(self) -> None:
-        await self._send(messages.Scanned(self._feeder.compressed_listing))
+        await self._send(Scanned(self._feeder.compressed_listing))
         kinds = (
-            messages.Feed,
-            messages.Relayed,
-            messages.StopFeeding,
-            messages.AskRetry,
-            messages.AskReport,
-            messages.Finish,
+            Feed,
+            Relayed,
+            StopFeeding,
+            AskRetry,
+            AskReport,
+            Finish,
         )
         receive = partial(self._channel.receive, *kinds)
         async with trio.open_nursery() as nursery:
             while True:
                 match await trio.to_thread.run_sync(receive, abandon_on_cancel=True):
-                    case messages.Feed() as request:
+                    case Feed() as request:
                         self._links[request.login] = _RelayedLink(self._channel, request.login)
                         nursery.start_soon(self._feed, request)
-                    case messages.Relayed(login, answer):
+                    case Relayed(login, answer):
                         with suppress(trio.BrokenResourceError):  # The feeder has failed.
                             await self._links[login].add_answer.send(answer)
-                    case messages.StopFeeding(login):
+                    case StopFeeding(login):
                         self._links[login].cancel_scope.cancel()
-                    case messages.AskRetry() as question:
+                    case AskRetry() as question:
                         nursery.start_soon(self._answer_retry, question)
-                    case messages.AskReport():
+                    case AskReport():
                         await self._send(await self._feeder.build_report())
                     case _:
                         nursery.cancel_scope.cancel()
 
-    async def _feed(self, request: messages.Feed) -> None:
+    async def _feed(self, request: Feed) -> None:
         link = self._links[request.login]
         try:
             with link.cancel_scope, link.answers, raise_first_failure():
                 await self._feeder.feed(request, link)
         except (GossipcacheError, OSError) as error:
-            await link.send(messages.make_failure(normalize_error(error)))
+            await link.send(make_failure(normalize_error(error)))
 
-    async def _answer_retry(self, question: messages.AskRetry) -> None:
+    async def _answer_retry(self, question: AskRetry) -> None:
         answer = await self._feeder.should_retry(question.login, is_outage=question.is_outage)
-        await self._send(messages.Retry(question.login, answer))
+        await self._send(Retry(question.login, answer))
 
-    async def _send(self, message: messages.Message) -> None:
+    async def _send(self, message: Message) -> None:
         await trio.to_thread.run_sync(self._channel.send, message)

@@ -15,9 +15,22 @@ from blake3 import blake3
 from gossipcache.errors import IntegrityError, ProtocolError
 from gossipcache.sending.host.output import Output
 from gossipcache.sending.host.partial import PartialDirectory
-from gossipcache.ssh import messages
 from gossipcache.ssh.channel import SenderChannel
-from gossipcache.ssh.messages import BLOCK_BYTES, Batch, Block, EndOfStream, PartFile, Probe
+from gossipcache.ssh.messages.send import (
+    BLOCK_BYTES,
+    MAX_CHUNK_BYTES,
+    Batch,
+    Block,
+    EndOfStream,
+    Found,
+    Origin,
+    PartFile,
+    Prepare,
+    Probe,
+    Receiving,
+    Reusable,
+    hash_batch,
+)
 from gossipcache.system.compression import expand_block
 from gossipcache.system.disk import OsFile
 from gossipcache.system.filesystem import Buffer, BytesFile, DiskFile
@@ -37,7 +50,7 @@ class StreamReceiver:
     def __init__(
         self,
         channel: SenderChannel,
-        plan: messages.Prepare,
+        plan: Prepare,
         output: Output,
         partial: PartialDirectory,
     ) -> None:
@@ -70,7 +83,7 @@ class StreamReceiver:
         """Handle the next message, and return whether the stream goes on."""
         match self._channel.receive(Probe, Block, Batch, EndOfStream):
             case Probe() as probe:
-                self._channel.send(messages.Found(self._find_origin(probe)))
+                self._channel.send(Found(self._find_origin(probe)))
             case Block() as block:
                 self._write_block(block)
             case Batch() as batch:
@@ -80,7 +93,7 @@ class StreamReceiver:
                 return False
         return True
 
-    def _sort_out_leftovers(self) -> messages.Reusable:
+    def _sort_out_leftovers(self) -> Reusable:
         """Remove what cannot help, and describe the rest."""
         large = {self._locate(at): at for at in self._pending if self._get_size(at) >= BLOCK_BYTES}
         if self._plan.is_short_of_space or not self._partial.has_free_space(self._plan.disk_bytes):
@@ -98,13 +111,13 @@ class StreamReceiver:
             else:
                 self._directory.remove(name)
         sizes = {position: size for position, size in sizes.items() if size}
-        return messages.Reusable(bytes(self._partial.path), sizes, has_batches)
+        return Reusable(bytes(self._partial.path), sizes, has_batches)
 
-    def _find_origin(self, probe: Probe) -> messages.Origin | None:
+    def _find_origin(self, probe: Probe) -> Origin | None:
         if probe.position is None:
             return None if self._load_batch(probe.digest) is None else "partial"
         self._check_pending(probe.position)
-        origins: tuple[messages.Origin, ...] = "partial", "old"
+        origins: tuple[Origin, ...] = "partial", "old"
         for origin in origins:
             with suppress(OSError):
                 data = self._read_own_block(origin, probe.position, probe.offset)
@@ -144,7 +157,7 @@ class StreamReceiver:
             self._close_incoming()
         self._report(count)
 
-    def _read_own_block(self, origin: messages.Origin, position: int, offset: int) -> bytes:
+    def _read_own_block(self, origin: Origin, position: int, offset: int) -> bytes:
         """Return a whole block. A source that chose its ends could guess it byte by byte."""
         if offset % BLOCK_BYTES:
             return b""
@@ -183,7 +196,7 @@ class StreamReceiver:
         for position, size in zip(batch.positions, sizes, strict=True):
             files.append(PartFile(position, offset, blake3(view[offset : offset + size]).digest()))
             offset += size
-        if offset != len(data) or messages.hash_batch(f.digest for f in files) != batch.digest:
+        if offset != len(data) or hash_batch(f.digest for f in files) != batch.digest:
             raise _make_damage_error()
         if batch.encoding != "partial":
             self._save_batch(batch.digest, data)
@@ -205,7 +218,7 @@ class StreamReceiver:
         name = self._locate_batch(digest)
         with suppress(OSError), closing(self._directory.open(name, "read")) as file:
             checksum = file.read_at(0, _CHECKSUM_BYTES)
-            data = file.read_at(_CHECKSUM_BYTES, messages.MAX_CHUNK_BYTES)
+            data = file.read_at(_CHECKSUM_BYTES, MAX_CHUNK_BYTES)
             if blake3(data).digest() == checksum:
                 return data
         return None
@@ -230,7 +243,7 @@ class StreamReceiver:
         now = time.monotonic()
         if now - self._reported_at >= REPORT_INTERVAL_S:
             self._reported_at = now
-            self._channel.send(messages.Receiving(self._done_bytes, self._channel.has_backlog))
+            self._channel.send(Receiving(self._done_bytes, self._channel.has_backlog))
 
 
 class _IncomingFile:
@@ -273,7 +286,7 @@ def _decode_data(message: Block | Batch, size: int) -> Buffer:
     data: Buffer = message.data
     if message.encoding == "compressed":
         try:
-            data = expand_block(message.data, min(size, messages.MAX_CHUNK_BYTES))
+            data = expand_block(message.data, min(size, MAX_CHUNK_BYTES))
         except ValueError as error:
             raise _make_damage_error() from error
     if len(data) != size:

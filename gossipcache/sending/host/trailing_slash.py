@@ -12,7 +12,7 @@ from gossipcache.protocol.listing import Listing
 from gossipcache.sending.host.output import Output
 from gossipcache.ssh.channel import SenderChannel
 from gossipcache.ssh.destinations import Destination, format_destination
-from gossipcache.ssh.messages import Compare
+from gossipcache.ssh.messages.send import Compare
 
 
 def warn_about_trailing_slash(channel: SenderChannel, request: Compare, output: Output) -> None:

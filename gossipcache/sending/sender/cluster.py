@@ -22,11 +22,8 @@ from gossipcache.protocol.signing import Identity
 from gossipcache.requests import ImportRequest
 from gossipcache.sending.external_file import ExternalFile
 from gossipcache.sending.sender.parts import PublishedBlob
-from gossipcache.sending.temporary_node import (
-    SENDER_NAME,
-    run_temporary_node,
-)
-from gossipcache.ssh.messages import FeedOptions, Join
+from gossipcache.sending.temporary_node import SENDER_NAME, run_temporary_node
+from gossipcache.ssh.messages.send import FeedOptions, Join
 
 
 class TemporaryCluster:

@@ -24,7 +24,21 @@ from gossipcache.sending.sender.parts import Demand, PartList, PublishedBlob
 from gossipcache.sending.sender.plan import plan_transfer
 from gossipcache.sending.sender.source import Source
 from gossipcache.sending.sender.stream import StreamSender
-from gossipcache.ssh import messages
+from gossipcache.ssh.messages.common import make_unexpected_error
+from gossipcache.ssh.messages.send import (
+    Done,
+    Feed,
+    FeedOptions,
+    Found,
+    Offer,
+    Ping,
+    Prepare,
+    Ready,
+    Receiving,
+    Report,
+    Reusable,
+    Start,
+)
 
 if TYPE_CHECKING:
     from gossipcache.sending.sender.cluster import TemporaryCluster
@@ -40,7 +54,7 @@ class _Attempt:
 
     host_index: int
     link: HostLink
-    plan: messages.Prepare
+    plan: Prepare
     stream: StreamSender
     demand: Demand
     joined: trio.Event = dataclasses.field(default_factory=trio.Event)
@@ -48,7 +62,7 @@ class _Attempt:
 
 @asynccontextmanager
 async def open_feeder(
-    source: Source, options: messages.FeedOptions, reserved_port: socket.socket
+    source: Source, options: FeedOptions, reserved_port: socket.socket
 ) -> AsyncIterator[LocalFeeder]:
     """Provide a feeder. `reserved_port` holds the port of the tunnel until its node starts."""
     try:
@@ -65,7 +79,7 @@ class LocalFeeder:
     def __init__(
         self,
         source: Source,
-        options: messages.FeedOptions,
+        options: FeedOptions,
         reserved_port: socket.socket,
         nursery: trio.Nursery,
     ) -> None:
@@ -81,7 +95,7 @@ class LocalFeeder:
         self._cluster_lock = trio.Lock()
         self._cluster: TemporaryCluster | None = None
 
-    async def feed(self, request: messages.Feed, link: HostLink) -> None:
+    async def feed(self, request: Feed, link: HostLink) -> None:
         attempt = self._attempts[request.login] = await self._prepare(request, link)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._send_content, attempt)
@@ -101,10 +115,10 @@ class LocalFeeder:
     async def _release_files(self, attempt: _Attempt) -> None:
         await trio.to_thread.run_sync(self._source.open_files.release_host, attempt.host_index)
 
-    async def build_report(self) -> messages.Report:
+    async def build_report(self) -> Report:
         source, cluster = self._source, self._cluster
         unreadable = source.unreadable.items()
-        return messages.Report(
+        return Report(
             changed=tuple(sorted(source.changed)),
             unreadable={
                 path: (error.errno or 0, str(error.strerror)) for path, error in unreadable
@@ -113,7 +127,7 @@ class LocalFeeder:
             swarm_wire_bytes=0 if cluster is None else cluster.count_wire_bytes(),
         )
 
-    async def _prepare(self, request: messages.Feed, link: HostLink) -> _Attempt:
+    async def _prepare(self, request: Feed, link: HostLink) -> _Attempt:
         """Tell a host what becomes of each file."""
         source, options, inventory = self._source, self._options, request.inventory
         probe_distance = partial(trio.from_thread.run, _probe_distance, link)
@@ -138,20 +152,20 @@ class LocalFeeder:
             await attempt.stream.run()
         is_started = not demand.is_met
         if is_started:
-            await link.send(messages.Start())  # It loads its node while we load ours.
+            await link.send(Start())  # It loads its node while we load ours.
         for index in count():
             part = await self._parts.provide_part(index, demand)
             for message in demand.plan_messages(part):
                 if not is_started:
                     is_started = True
-                    await link.send(messages.Start())
+                    await link.send(Start())
                 await attempt.joined.wait()
-                if isinstance(message, messages.Offer) and demand.is_met:
+                if isinstance(message, Offer) and demand.is_met:
                     await self._send_last_offer(attempt, message)
                 else:
                     await link.send(message)
 
-    async def _send_last_offer(self, attempt: _Attempt, offer: messages.Offer) -> None:
+    async def _send_last_offer(self, attempt: _Attempt, offer: Offer) -> None:
         """Raise `SourceChanged` instead if the host would then remove its files in vain."""
         may_remove = self._options.remove_first and attempt.plan.is_short_of_space
         if may_remove and await trio.to_thread.run_sync(self._has_lost_file, attempt):
@@ -169,20 +183,20 @@ class LocalFeeder:
     async def _read_answers(self, attempt: _Attempt) -> None:
         while True:
             match await attempt.link.receive():
-                case messages.Ready(public_key) if not attempt.joined.is_set():
+                case Ready(public_key) if not attempt.joined.is_set():
                     cluster = await self._start_cluster()
                     await attempt.link.send(cluster.admit(public_key))
                     attempt.joined.set()
-                case messages.Reusable() as reusable:
+                case Reusable() as reusable:
                     attempt.stream.on_reusable(reusable)
-                case messages.Found() as answer:
+                case Found() as answer:
                     attempt.stream.on_found(answer)
-                case messages.Receiving() as report:
+                case Receiving() as report:
                     attempt.stream.on_receiving(report)
-                case messages.Done():
+                case Done():
                     await self._release_files(attempt)
                 case other:
-                    raise messages.make_unexpected_error(other)
+                    raise make_unexpected_error(other)
 
     async def _watch_parts(self, attempt: _Attempt) -> None:
         """Raise `SourceChanged` once a part is lost, which the host would take long to find out."""
@@ -221,7 +235,7 @@ async def _probe_distance(link: HostLink) -> bool:
     previous_s = math.inf
     for _ in range(MAX_PINGS):
         started_at = trio.current_time()
-        await link.send(messages.Ping())
+        await link.send(Ping())
         await link.receive()
         round_trip_s = trio.current_time() - started_at
         if round_trip_s < MIN_DISTANT_RTT_S:

@@ -9,16 +9,16 @@ from __future__ import annotations
 from typing import Protocol
 
 from gossipcache.protocol.listing import Listing
-from gossipcache.ssh import messages
+from gossipcache.ssh.messages.send import Feed, FeedMessage, Report
 
 
 class HostLink(Protocol):
     """What a feeder sees of one login."""
 
-    async def send(self, message: messages.PlainMessage) -> None:
+    async def send(self, message: FeedMessage) -> None:
         """Send a message. This waits for as long as the host or its link is busy."""
 
-    async def receive(self) -> messages.PlainMessage:
+    async def receive(self) -> FeedMessage:
         """Return the next answer that concerns the feeder."""
 
 
@@ -32,7 +32,7 @@ class Feeder(Protocol):
     listing: Listing
     compressed_listing: bytes
 
-    async def feed(self, request: messages.Feed, link: HostLink) -> None:
+    async def feed(self, request: Feed, link: HostLink) -> None:
         """Send `Prepare` and the content, and run until cancelled. Raises the host's error."""
 
     async def should_retry(self, login: int, *, is_outage: bool) -> bool:
@@ -41,5 +41,5 @@ class Feeder(Protocol):
         With `is_outage`, another follows anyway, so the files stay open for it.
         """
 
-    async def build_report(self) -> messages.Report:
+    async def build_report(self) -> Report:
         """Say what the run has cost, and which files were not sent."""

@@ -12,10 +12,29 @@ from gossipcache.errors import IntegrityError, ProtocolError
 from gossipcache.model.ids import derive_node_id
 from gossipcache.protocol.listing import FileEntry, Listing, TreeEntry
 from gossipcache.sending.sender.sharing import HostTraffic
-from gossipcache.ssh import messages
 from gossipcache.ssh.connection import HostConnection
 from gossipcache.ssh.destinations import Destination
 from gossipcache.ssh.host_row import HostRow, StatusCallback
+from gossipcache.ssh.messages.common import make_unexpected_error
+from gossipcache.ssh.messages.send import (
+    BLOCK_BYTES,
+    Batch,
+    Block,
+    Discarded,
+    Done,
+    EndOfStream,
+    FeedMessage,
+    Found,
+    Offer,
+    Ping,
+    Prepare,
+    Probe,
+    Ready,
+    Receiving,
+    Removed,
+    Reusable,
+    Start,
+)
 from gossipcache.ssh.reconnector import Reconnector
 
 
@@ -91,11 +110,11 @@ class Login:
         self._pending_count = 0
         """The messages that the host has yet to read or to answer."""
         self._unoffered: set[int] = set()
-        self._add_answer, self._answers = trio.open_memory_channel[messages.PlainMessage](0)
+        self._add_answer, self._answers = trio.open_memory_channel[FeedMessage](0)
         self.delivered: set[int] = set()
         self.traffic: HostTraffic | None = None
         self.found_distant = trio.Event()
-        self.done: messages.Done | None = None
+        self.done: Done | None = None
 
     @property
     def waits_for_source(self) -> bool:
@@ -109,24 +128,24 @@ class Login:
         """Whether the host has started its node, and has then reported an error."""
         return self.traffic is not None and self._connection.has_reported_failure
 
-    async def send(self, message: messages.PlainMessage) -> None:
+    async def send(self, message: FeedMessage) -> None:
         self._record_sent(message)
-        is_content = isinstance(message, messages.Block | messages.Batch)
+        is_content = isinstance(message, Block | Batch)
         self._pending_count += 1
         await self._connection.send_without_timeout(
             message, self._upload_rate if is_content else None
         )
         if not _needs_answer(message):
             self._pending_count -= 1
-        if isinstance(message, messages.Offer) and self._host.status.state == "hashing":
+        if isinstance(message, Offer) and self._host.status.state == "hashing":
             self._host.update(state="receiving")
 
-    async def receive(self) -> messages.PlainMessage:
+    async def receive(self) -> FeedMessage:
         return await self._answers.receive()
 
-    def _record_sent(self, message: messages.PlainMessage) -> None:
+    def _record_sent(self, message: FeedMessage) -> None:
         match message:
-            case messages.Prepare() as plan:
+            case Prepare() as plan:
                 self._has_plan, self._is_streaming = True, bool(plan.streamed)
                 self._needed_bytes = self._measure(plan.needed)
                 if not self._is_preview:
@@ -138,16 +157,16 @@ class Login:
                     self.found_distant.set()
                 if plan.is_resumable:
                     self._connection.widen_pipes()
-            case messages.Block(position, offset, digest, _, data):
-                size = min(messages.BLOCK_BYTES, self._measure([position]) - offset)
+            case Block(position, offset, digest, _, data):
+                size = min(BLOCK_BYTES, self._measure([position]) - offset)
                 self._record_chunk([position] if digest else (), size, data)
-            case messages.Batch(positions, copies, _, _, data):
+            case Batch(positions, copies, _, _, data):
                 self._record_chunk((*positions, *copies), self._measure(positions), data)
-            case messages.EndOfStream():
+            case EndOfStream():
                 self._is_streaming = False
-            case messages.Start() if self._unoffered:
+            case Start() if self._unoffered:
                 self._host.update(state="hashing", done_bytes=0, total_bytes=self._needed_bytes)
-            case messages.Offer(_, files, copies):
+            case Offer(_, files, copies):
                 offered = {*copies, *(file.position for file in files)}
                 self._unoffered -= offered
                 self.delivered |= offered
@@ -162,19 +181,19 @@ class Login:
         host = self._host
         while True:
             match await self._connection.receive_any():
-                case messages.Ready(public_key, partial_path):
+                case Ready(public_key, partial_path):
                     host.update(partial_path=os.fsdecode(partial_path))
                     node_id = derive_node_id(public_key).hex()
                     self.traffic = HostTraffic(host.destination.host, node_id)
-                    await self._add_answer.send(messages.Ready(public_key, b""))
-                case messages.Reusable() as reusable:
+                    await self._add_answer.send(Ready(public_key, b""))
+                case Reusable() as reusable:
                     self._pending_count -= 1
                     host.update(state="receiving", partial_path=os.fsdecode(reusable.partial_path))
                     await self._add_answer.send(replace(reusable, partial_path=b""))
-                case messages.Found() | messages.Ping() as answer:
+                case Found() | Ping() as answer:
                     self._pending_count -= 1
                     await self._add_answer.send(answer)
-                case messages.Receiving() as report:
+                case Receiving() as report:
                     # It may need only some files of a pack.
                     host.update(done_bytes=min(report.done_bytes, host.status.total_bytes))
                     host.reconnector.record_progress(host.status.done_bytes)
@@ -182,23 +201,23 @@ class Login:
                         host.has_reached_swarm = True
                     if self._is_streaming:
                         await self._add_answer.send(report)
-                case messages.Discarded() if not host.has_discarded:
+                case Discarded() if not host.has_discarded:
                     host.has_discarded = True
                     raise DamagedLeftovers("cannot resume: the partial download is damaged")
-                case messages.Discarded():
+                case Discarded():
                     pass  # Starting over has not helped. The host's own error follows.
-                case messages.Removed(removed_count):
+                case Removed(removed_count):
                     host.update(removed_first=host.status.removed_first + removed_count)
-                case messages.Done() as done if self._has_sent_everything():
+                case Done() as done if self._has_sent_everything():
                     self._complete(done)
-                    await self._add_answer.send(messages.Done())  # Without the names of files.
+                    await self._add_answer.send(Done())  # Without the names of files.
                 case other:
-                    raise messages.make_unexpected_error(other)
+                    raise make_unexpected_error(other)
 
     def _has_sent_everything(self) -> bool:
         return self._has_plan and not self._is_streaming and not self._unoffered
 
-    def _complete(self, done: messages.Done) -> None:
+    def _complete(self, done: Done) -> None:
         if max(done.refused | done.growing | done.spared, default=0) >= len(self._listing.entries):
             raise ProtocolError("invalid message: it names a file that is not listed")
         self.done = done
@@ -218,10 +237,10 @@ class Login:
         return measure_files(self.list_entries(positions))
 
 
-def _needs_answer(message: messages.PlainMessage) -> bool:
-    if isinstance(message, messages.Prepare):
+def _needs_answer(message: FeedMessage) -> bool:
+    if isinstance(message, Prepare):
         return message.is_resumable
-    return isinstance(message, messages.Probe | messages.Ping)
+    return isinstance(message, Probe | Ping)
 
 
 def measure_files(entries: Iterable[TreeEntry]) -> int:

@@ -22,7 +22,7 @@ from gossipcache.protocol.layout import is_run_boundary
 from gossipcache.sending.external_file import ExternalFile
 from gossipcache.sending.sender.plan import MAX_SMALL_PACK_BYTES
 from gossipcache.sending.sender.source import MEDIUM_FILE_BYTES, Source
-from gossipcache.ssh.messages import Offer, PartFile, Serve
+from gossipcache.ssh.messages.send import Offer, PartFile, Serve
 
 PACK_SIZES_BYTES = (16 * 2**20, 32 * 2**20, 64 * 2**20, 128 * 2**20)
 """The sizes from which a pack may end. On average it is twice as long.

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 
 from gossipcache.protocol.blob import LARGE_FILE_BYTES
 from gossipcache.sending.sender.source import MEDIUM_FILE_BYTES, Source
-from gossipcache.ssh.messages import STORE_BYTES, Feed, FeedOptions, Inventory, Prepare
+from gossipcache.ssh.messages.send import STORE_BYTES, Feed, FeedOptions, Inventory, Prepare
 
 MAX_STREAM_BYTES = 256 * 2**20
 """The limit on the stream to a single host.

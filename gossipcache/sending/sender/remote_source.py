@@ -16,12 +16,25 @@ from gossipcache.errors import from_code
 from gossipcache.model.results import SOURCE_INDEX
 from gossipcache.sending.sender.link import HostLink
 from gossipcache.sending.sender.source_guard import LoginGuard, SourceGuard
-from gossipcache.ssh import messages
 from gossipcache.ssh.connection import HostConnection
 from gossipcache.ssh.destinations import Destination
 from gossipcache.ssh.failures import raise_first_failure
 from gossipcache.ssh.host_row import HostRow, StatusCallback
 from gossipcache.ssh.install import Installer
+from gossipcache.ssh.messages.common import Failed, Message, make_unexpected_error
+from gossipcache.ssh.messages.send import (
+    MAX_SOURCE_MESSAGE_BYTES,
+    AskReport,
+    AskRetry,
+    Feed,
+    FeedMessage,
+    Relayed,
+    Report,
+    Retry,
+    Scan,
+    Scanned,
+    StopFeeding,
+)
 from gossipcache.ssh.reconnector import Stalled
 
 
@@ -29,7 +42,7 @@ from gossipcache.ssh.reconnector import Stalled
 async def open_remote_feeder(
     installer: Installer,
     host: str,
-    request: messages.Scan,
+    request: Scan,
     timeout_s: float | None,
     progress: StatusCallback,
     warn: Callable[[str], None],
@@ -37,7 +50,7 @@ async def open_remote_feeder(
     """Log in to `host`, and scan the source there. If the source fails, so does the block."""
     installation = HostRow(SOURCE_INDEX, Destination(host, ""), progress)
     connecting = installer.connect(
-        host, installation.report_upload, messages.MAX_SOURCE_MESSAGE_BYTES, is_source=True
+        host, installation.report_upload, MAX_SOURCE_MESSAGE_BYTES, is_source=True
     )
     async with connecting as connection:
         if installation.status.state == "installing":
@@ -48,7 +61,7 @@ async def open_remote_feeder(
             )
         await connection.send(request)
         with _limit_wait(timeout_s):
-            scanned = await connection.receive(messages.Scanned)
+            scanned = await connection.receive(Scanned)
         guard = await trio.to_thread.run_sync(SourceGuard, scanned.listing, request)
         connection.widen_pipes()
         connection.limit_messages(guard.max_message_bytes)
@@ -78,7 +91,7 @@ def _limit_wait(timeout_s: float | None) -> Iterator[None]:
 @dataclass
 class _RelayedLogin:
     host_index: int
-    outbox: trio.MemorySendChannel[messages.PlainMessage]
+    outbox: trio.MemorySendChannel[FeedMessage]
     has_ended: trio.Event = field(default_factory=trio.Event)
     has_lost_file: bool = False
 
@@ -98,19 +111,19 @@ class RemoteFeeder:
         self.connection = connection
         self._guard = guard
         self._timeout_s = timeout_s
-        self._add_outgoing, self._outgoing = trio.open_memory_channel[messages.Message](0)
+        self._add_outgoing, self._outgoing = trio.open_memory_channel[Message](0)
         self._logins: dict[int, _RelayedLogin] = {}
         self._login_guards: dict[int, LoginGuard] = {}
         """Only for the logins that have not ended, because each grows with the listing."""
-        self._add_report, self._reports = trio.open_memory_channel[messages.Report](0)
+        self._add_report, self._reports = trio.open_memory_channel[Report](0)
         self._expects_report = False
 
-    async def feed(self, request: messages.Feed, link: HostLink) -> None:
+    async def feed(self, request: Feed, link: HostLink) -> None:
         async def relay_answers() -> None:
             while True:
-                await self._send(messages.Relayed(request.login, await link.receive()))
+                await self._send(Relayed(request.login, await link.receive()))
 
-        outbox, unsent = trio.open_memory_channel[messages.PlainMessage](0)
+        outbox, unsent = trio.open_memory_channel[FeedMessage](0)
         self._login_guards[request.login] = self._guard.guard_login(request)
         self._logins[request.login] = _RelayedLogin(request.host_index, outbox)
         await self._send(request)
@@ -118,48 +131,48 @@ class RemoteFeeder:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(relay_answers)
                 async for message in unsent:
-                    if isinstance(message, messages.Failed):
+                    if isinstance(message, Failed):
                         raise from_code(message.code, message.message, message.hint)
                     await link.send(message)
         finally:
             unsent.close()
             del self._login_guards[request.login]
             with trio.CancelScope(shield=True):  # The end of `write_messages` ends this wait.
-                await self._send(messages.StopFeeding(request.login))
+                await self._send(StopFeeding(request.login))
 
     async def should_retry(self, login: int, *, is_outage: bool) -> bool:
         relayed = self._logins.get(login)
         if relayed is None:
             return False
-        await self._send(messages.AskRetry(login, is_outage=is_outage))
+        await self._send(AskRetry(login, is_outage=is_outage))
         await relayed.has_ended.wait()
         return relayed.has_lost_file and self._guard.allow_retry(relayed.host_index)
 
-    async def build_report(self) -> messages.Report:
+    async def build_report(self) -> Report:
         self._expects_report = True
         with _limit_wait(self._timeout_s):
-            await self._send(messages.AskReport())
+            await self._send(AskReport())
             return await self._reports.receive()
 
     async def read_messages(self) -> None:
         """Hand out the source's messages until cancelled. A slow host holds the source back."""
         while True:
             match await self.connection.receive_any():
-                case messages.Relayed(login, message) if login in self._login_guards:
-                    if not isinstance(message, messages.Failed):
+                case Relayed(login, message) if login in self._login_guards:
+                    if not isinstance(message, Failed):
                         self._login_guards[login].check(message)
                     with suppress(trio.BrokenResourceError):  # The login has ended.
                         await self._logins[login].outbox.send(message)
-                case messages.Relayed(login) if login in self._logins:
+                case Relayed(login) if login in self._logins:
                     pass  # The source has yet to learn that this login has ended.
-                case messages.Retry(login, has_lost_file) if login in self._logins:
+                case Retry(login, has_lost_file) if login in self._logins:
                     self._logins[login].has_lost_file = has_lost_file
                     self._logins[login].has_ended.set()
-                case messages.Report() as report if self._expects_report:
+                case Report() as report if self._expects_report:
                     self._guard.check_report(report)
                     await self._add_report.send(report)
                 case other:
-                    raise messages.make_unexpected_error(other)
+                    raise make_unexpected_error(other)
 
     async def write_messages(self) -> None:
         """Write for all logins until cancelled, so that none can leave half a message behind."""
@@ -167,6 +180,6 @@ class RemoteFeeder:
             async for message in self._outgoing:
                 await self.connection.send(message)
 
-    async def _send(self, message: messages.Message) -> None:
+    async def _send(self, message: Message) -> None:
         with suppress(trio.BrokenResourceError):  # The whole run is being cancelled.
             await self._add_outgoing.send(message)

@@ -17,12 +17,12 @@ from gossipcache.protocol.listing import DirectoryEntry, Listing
 from gossipcache.sending.sender.broadcast import Broadcast
 from gossipcache.sending.sender.link import Feeder
 from gossipcache.sending.sender.login import Host
-from gossipcache.ssh import messages
 from gossipcache.ssh.connection import HostConnection
 from gossipcache.ssh.destinations import Destination
 from gossipcache.ssh.host_row import StatusCallback
 from gossipcache.ssh.install import Installer
 from gossipcache.ssh.launcher import Launcher
+from gossipcache.ssh.messages.send import Compare, Report, Scan
 from gossipcache.ssh.reconnector import Reconnector
 from gossipcache.system.filesystem import list_top_names
 from gossipcache.system.signals import run_interruptibly
@@ -33,7 +33,7 @@ class SendOutcome(NamedTuple):
 
     statuses: tuple[HostStatus, ...]
     summary: SendSummary
-    report: messages.Report
+    report: Report
     refused: set[bytes]
     """The paths that some host has received, but has not put in place."""
     growing: set[bytes]
@@ -46,8 +46,8 @@ class SendOutcome(NamedTuple):
 class SendRun:
     """The arguments of `send`, once they are parsed. The methods block."""
 
-    scan: messages.Scan
-    compare: messages.Compare
+    scan: Scan
+    compare: Compare
     destinations: Sequence[Destination]
     launcher: Launcher
     progress: StatusCallback

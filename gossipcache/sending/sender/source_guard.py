@@ -33,7 +33,23 @@ from gossipcache.protocol.listing import (
     decode_listing,
 )
 from gossipcache.sending.wildcards import is_match
-from gossipcache.ssh import messages
+from gossipcache.ssh.messages.common import Message, make_unexpected_error
+from gossipcache.ssh.messages.send import (
+    Batch,
+    Block,
+    EndOfStream,
+    Feed,
+    Join,
+    Offer,
+    Ping,
+    Prepare,
+    Probe,
+    Report,
+    Scan,
+    Shortfall,
+    Start,
+    compute_sender_limit,
+)
 from gossipcache.system.filesystem import decode_path, list_top_names
 
 MAX_RETRIES = 3
@@ -54,19 +70,19 @@ class SourceGuard:
         max_message_bytes: The limit on the messages that follow the listing.
     """
 
-    def __init__(self, compressed_listing: bytes, request: messages.Scan) -> None:
+    def __init__(self, compressed_listing: bytes, request: Scan) -> None:
         self.listing = decode_listing(_decompress(compressed_listing))
         _check_listing(self.listing, request)
         self._max_failures = len(self.listing.entries) + MAX_UNLISTED_PATHS
-        self.max_message_bytes = messages.compute_sender_limit(self.listing)
+        self.max_message_bytes = compute_sender_limit(self.listing)
         entries = enumerate(self.listing.entries)
         self._files = {position for position, entry in entries if isinstance(entry, FileEntry)}
         self._retries: Counter[int] = Counter()
 
-    def guard_login(self, request: messages.Feed) -> LoginGuard:
+    def guard_login(self, request: Feed) -> LoginGuard:
         return LoginGuard(request, self._files, self._max_failures)
 
-    def check_report(self, report: messages.Report) -> None:
+    def check_report(self, report: Report) -> None:
         _check_failure_count(len(report.changed) + len(report.unreadable), self._max_failures)
 
     def allow_retry(self, host_index: int) -> bool:
@@ -78,39 +94,39 @@ class SourceGuard:
 class LoginGuard:
     """Checks the messages for one login."""
 
-    def __init__(self, request: messages.Feed, files: Set[int], max_failures: int) -> None:
+    def __init__(self, request: Feed, files: Set[int], max_failures: int) -> None:
         self._request = request
         self._files = files
         self._max_failures = max_failures
         self._has_plan = False
         self._streamed: Set[int] = frozenset()
         self._unoffered: set[int] = set()
-        self._expected_setup: list[type[messages.Message]] = []
+        self._expected_setup: list[type[Message]] = []
 
-    def check(self, message: messages.Message) -> None:
+    def check(self, message: Message) -> None:
         """Raise `ProtocolError` unless `message` may go to the host."""
         match message:
-            case messages.Ping() if not self._has_plan:
+            case Ping() if not self._has_plan:
                 pass
-            case messages.Prepare() if not self._has_plan:
+            case Prepare() if not self._has_plan:
                 self._check_plan(message)
-            case messages.Probe(_, None) if self._streamed:
+            case Probe(_, None) if self._streamed:
                 pass
-            case messages.Probe(_, int(position)) | messages.Block(position):
+            case Probe(_, int(position)) | Block(position):
                 _check_subset([position], self._streamed)
-            case messages.Batch(positions, copies) if self._streamed:
+            case Batch(positions, copies) if self._streamed:
                 _check_subset([*positions, *copies], self._streamed)
-            case messages.EndOfStream(shortfall) if self._streamed:
+            case EndOfStream(shortfall) if self._streamed:
                 self._check_shortfall(shortfall)
                 self._streamed = frozenset()
-            case messages.Start() | messages.Join() if self._expected_setup[:1] == [type(message)]:
+            case Start() | Join() if self._expected_setup[:1] == [type(message)]:
                 self._check_setup(message)
-            case messages.Offer() if self._unoffered and not self._expected_setup:
+            case Offer() if self._unoffered and not self._expected_setup:
                 self._check_offer(message)
             case _:
-                raise messages.make_unexpected_error(message)
+                raise make_unexpected_error(message)
 
-    def _check_plan(self, plan: messages.Prepare) -> None:
+    def _check_plan(self, plan: Prepare) -> None:
         request = self._request
         _check_failure_count(len(plan.skipped), self._max_failures)
         self._check_shortfall(plan.shortfall)
@@ -125,9 +141,9 @@ class LoginGuard:
         if self._unoffered and request.is_pull:
             raise ProtocolError("invalid message: this machine takes only a stream")
         if self._unoffered:
-            self._expected_setup = [messages.Start, messages.Join]
+            self._expected_setup = [Start, Join]
 
-    def _check_shortfall(self, shortfall: messages.Shortfall) -> None:
+    def _check_shortfall(self, shortfall: Shortfall) -> None:
         paths = (*shortfall.changed, *shortfall.vanished, *shortfall.unreadable)
         _check_failure_count(len(paths), self._max_failures)
         _check_failure_count(len(shortfall.dangling), len(shortfall.unreadable))
@@ -140,14 +156,14 @@ class LoginGuard:
         for positions in (shortfall.growing, shortfall.unfinished, shortfall.rewritten):
             _check_subset(positions, self._files)
 
-    def _check_setup(self, message: messages.Start | messages.Join) -> None:
+    def _check_setup(self, message: Start | Join) -> None:
         del self._expected_setup[0]
-        if isinstance(message, messages.Start):
+        if isinstance(message, Start):
             return
         if len(message.seeds) > MAX_SEEDS or not re.fullmatch(_TAG_PATTERN, message.tag):
             raise ProtocolError("invalid message: it names no usable cluster")
 
-    def _check_offer(self, offer: messages.Offer) -> None:
+    def _check_offer(self, offer: Offer) -> None:
         positions = [*offer.copies, *(file.position for file in offer.files)]
         _check_subset(positions, self._unoffered)
         if not positions or not re.fullmatch(_PART_NAME_PATTERN, offer.name):
@@ -178,7 +194,7 @@ def _decompress(data: bytes) -> bytes:
     return listing
 
 
-def _check_listing(listing: Listing, request: messages.Scan) -> None:
+def _check_listing(listing: Listing, request: Scan) -> None:
     patterns = [os.fsdecode(os.path.basename(path)) for path in request.paths]
     for name in list_top_names(entry.path for entry in listing.entries):
         if request.as_name is None:
@@ -196,13 +212,13 @@ def _check_listing(listing: Listing, request: messages.Scan) -> None:
             raise ProtocolError(f"invalid listing: {decode_path(entry.path)} ignores an option")
 
 
-def _follows_options(entry: TreeEntry, request: messages.Scan) -> bool:
+def _follows_options(entry: TreeEntry, request: Scan) -> bool:
     if isinstance(entry, FileEntry):
         return request.times == (entry.mtime_ns is not None)
     return not (request.follow_links and isinstance(entry, SymlinkEntry))
 
 
-def _is_requested(entry: TreeEntry, request: messages.Scan) -> bool:
+def _is_requested(entry: TreeEntry, request: Scan) -> bool:
     name, _, inner_path = entry.path.partition(b"/")
     path_filter, is_directory = request.path_filter, isinstance(entry, DirectoryEntry)
     if not inner_path:

@@ -25,7 +25,7 @@ from gossipcache.model.units import MAX_NAMES_IN_MESSAGE, format_truncated_list
 from gossipcache.protocol.listing import DirectoryEntry
 from gossipcache.sending.markers import MarkerSearch
 from gossipcache.sending.wildcards import expand_wildcard
-from gossipcache.ssh.messages import Inventory, Scan
+from gossipcache.ssh.messages.send import Inventory, Scan
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.filesystem import FileStat, get_parent_path
 

@@ -20,8 +20,21 @@ from gossipcache.errors import ProtocolError
 from gossipcache.protocol.layout import is_run_boundary
 from gossipcache.sending.sender.link import HostLink
 from gossipcache.sending.sender.source import Source
-from gossipcache.ssh import messages
-from gossipcache.ssh.messages import BLOCK_BYTES, MAX_BATCH_FILES, Batch, Block, Probe
+from gossipcache.ssh.messages.send import (
+    BLOCK_BYTES,
+    MAX_BATCH_FILES,
+    NO_DATA,
+    Batch,
+    Block,
+    EndOfStream,
+    FeedOptions,
+    Found,
+    Prepare,
+    Probe,
+    Receiving,
+    Reusable,
+    hash_batch,
+)
 from gossipcache.system.compression import AdaptiveCompressor
 
 MAX_PROBES_AHEAD = 16
@@ -53,9 +66,9 @@ class StreamSender:
         source: Source,
         link: HostLink,
         host_index: int,
-        plan: messages.Prepare,
+        plan: Prepare,
         kept: Mapping[bytes, int],
-        options: messages.FeedOptions,
+        options: FeedOptions,
     ) -> None:
         self._source = source
         self._link = link
@@ -66,11 +79,9 @@ class StreamSender:
         self._upload_rate = options.upload_rate
         self._compressor = AdaptiveCompressor() if options.compression else None
         self._meter = _LinkMeter()
-        self._reusable = messages.Reusable()
+        self._reusable = Reusable()
         self._has_reusable = trio.Event()
-        self._add_answer, self._answers = trio.open_memory_channel[messages.Found](
-            MAX_PROBES_AHEAD + 1
-        )
+        self._add_answer, self._answers = trio.open_memory_channel[Found](MAX_PROBES_AHEAD + 1)
 
     async def run(self) -> None:
         """Send the files. Another task must pass the host's messages to the `on_` methods."""
@@ -78,19 +89,19 @@ class StreamSender:
             await self._has_reusable.wait()
         await trio.to_thread.run_sync(self._send_chunks)
         shortfall = await trio.to_thread.run_sync(self._source.record_shortfall, self._unsent)
-        await self._link.send(messages.EndOfStream(shortfall))
+        await self._link.send(EndOfStream(shortfall))
 
-    def on_reusable(self, reusable: messages.Reusable) -> None:
+    def on_reusable(self, reusable: Reusable) -> None:
         self._reusable = reusable
         self._has_reusable.set()
 
-    def on_found(self, answer: messages.Found) -> None:
+    def on_found(self, answer: Found) -> None:
         try:
             self._add_answer.send_nowait(answer)
         except trio.WouldBlock:
             raise ProtocolError("invalid message: it answers no probe") from None
 
-    def on_receiving(self, report: messages.Receiving) -> None:
+    def on_receiving(self, report: Receiving) -> None:
         self._meter.is_host_busy = report.has_backlog
 
     # These methods run in a thread.
@@ -111,7 +122,7 @@ class StreamSender:
         if chunk.probe is not None:
             origin = trio.from_thread.run(self._answers.receive).origin
             if origin is not None:
-                message = replace(message, encoding=origin, data=messages.NO_DATA)
+                message = replace(message, encoding=origin, data=NO_DATA)
         if message.data and self._compressor is not None:
             rate = self._upload_rate or self._meter.take_sample()
             body = self._compressor.compress(message.data, rate)
@@ -212,7 +223,7 @@ class StreamSender:
     def _build_batch(
         self, digests: Mapping[int, bytes], contents: Sequence[bytes], copies: dict[int, bytes]
     ) -> _Chunk:
-        digest = messages.hash_batch(digests.values())
+        digest = hash_batch(digests.values())
         batch = Batch(tuple(digests), copies, digest, "plain", memoryview(b"".join(contents)))
         return _Chunk(batch, Probe(digest) if self._reusable.has_batches and contents else None)
 

@@ -7,7 +7,7 @@ import errno
 from gossipcache.errors import GossipcacheError, SourceChanged, SourceGrowing, from_os_error
 from gossipcache.model.units import MAX_NAMES_IN_MESSAGE, format_truncated_list
 from gossipcache.sending.sender.run import SendOutcome
-from gossipcache.ssh.messages import Report
+from gossipcache.ssh.messages.send import Report
 from gossipcache.system.filesystem import decode_path
 
 

@@ -28,7 +28,7 @@ from gossipcache.sending.digest_cache import locate_digest_cache
 from gossipcache.sending.host import output as output_module
 from gossipcache.sending.host.output import MIN_LISTED_FILES, Output
 from gossipcache.sending.sender.plan import MAX_SHORT_STREAM_BYTES
-from gossipcache.ssh.messages import Compare, PartFile, Prepare
+from gossipcache.ssh.messages.send import Compare, PartFile, Prepare
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.filesystem import BytesFile
 from tests.fakes.hosts import FakeHosts, count_changes, create_files, describe, once_in_state

@@ -10,7 +10,8 @@ import pytest
 
 from gossipcache import send
 from gossipcache.errors import PartialFailure, TimedOut
-from gossipcache.ssh import messages
+from gossipcache.ssh.codec import encode_message
+from gossipcache.ssh.messages.common import Heartbeat, Hello
 from tests.e2e.cluster import wait_until
 from tests.fakes.hosts import FakeHosts, send_to_both
 
@@ -20,8 +21,8 @@ pytestmark = pytest.mark.slow
 @pytest.fixture
 def config(hosts: FakeHosts, tmp_path: Path) -> Path:
     """Make host `b` send heartbeats until its file `hang` is removed, and return a small file."""
-    (hosts.b / "hang").write_bytes(messages.encode_message(messages.Heartbeat()))
-    (hosts.b / "hello").write_bytes(messages.encode_message(messages.Hello()))
+    (hosts.b / "hang").write_bytes(encode_message(Heartbeat()))
+    (hosts.b / "hello").write_bytes(encode_message(Hello()))
     script = "cat hello; while cat hang; do sleep 0.1; done"
     (hosts.b / "profile").write_text(f"exec sh -c {shlex.quote(script)}")
     config = tmp_path / "config"

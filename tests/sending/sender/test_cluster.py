@@ -6,7 +6,7 @@ from gossipcache.auth.credentials import decode_credentials
 from gossipcache.model.ids import derive_node_id
 from gossipcache.protocol.signing import Identity
 from gossipcache.sending.sender.cluster import run_temporary_cluster
-from gossipcache.ssh.messages import FeedOptions
+from gossipcache.ssh.messages.send import FeedOptions
 
 
 async def test_admitted_host_may_only_read() -> None:

@@ -23,7 +23,9 @@ from gossipcache.errors import (
     UnsupportedVersion,
     UsageError,
 )
-from gossipcache.ssh import messages
+from gossipcache.ssh.codec import encode_message
+from gossipcache.ssh.messages.common import Finish, Hello, Message
+from gossipcache.ssh.messages.send import Done, Inventory, Shared
 from gossipcache.transfer.upload.server import PieceServer
 from tests.fakes.hosts import (
     MIB,
@@ -194,12 +196,12 @@ def test_shared_directory_has_its_writers_outcome_when_a_host_has_several(
     assert latest == {0: "failed", 1: "done", 2: "done"}
 
 
-def print_messages(*sent: messages.Message) -> str:
-    data = b"".join(map(messages.encode_message, sent))
+def print_messages(*sent: Message) -> str:
+    data = b"".join(map(encode_message, sent))
     return "printf '" + "".join(f"\\{byte:03o}" for byte in data) + "'"
 
 
-NOTHING_FOUND = messages.Inventory({10**9: b""})
+NOTHING_FOUND = Inventory({10**9: b""})
 
 
 @pytest.mark.slow
@@ -208,11 +210,11 @@ NOTHING_FOUND = messages.Inventory({10**9: b""})
     [
         ("echo 'Permission denied' >&2; exit 255", "unreachable"),
         ("echo 'gossipcache-message:{{{{'; exit", "protocol"),
-        (print_messages(messages.Hello(), messages.Finish()) + "; exit", "protocol"),
-        (print_messages(messages.Hello(), NOTHING_FOUND, messages.Done(0)) + "; exit", "protocol"),
-        (print_messages(messages.Hello(), messages.Shared(0)) + "; exit", "protocol"),
+        (print_messages(Hello(), Finish()) + "; exit", "protocol"),
+        (print_messages(Hello(), NOTHING_FOUND, Done(0)) + "; exit", "protocol"),
+        (print_messages(Hello(), Shared(0)) + "; exit", "protocol"),
         ("touch data", "conflict"),
-        (print_messages(messages.Hello()) + "; head -c 2000000 /dev/zero; exit", "protocol"),
+        (print_messages(Hello()) + "; head -c 2000000 /dev/zero; exit", "protocol"),
     ],
     ids=[
         "refused",

@@ -13,7 +13,7 @@ import pytest
 
 from gossipcache import send
 from gossipcache.model.results import SendSummary
-from gossipcache.ssh.messages import HOST_PORT
+from gossipcache.ssh.messages.send import HOST_PORT
 from tests.fakes.hosts import MIB, FakeHosts, create_files, describe
 
 pytestmark = pytest.mark.slow

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from gossipcache.sending.sender.sharing import HostTraffic, find_separated_hosts
-from gossipcache.ssh.messages import HOST_PORT, Done
+from gossipcache.ssh.messages.send import HOST_PORT, Done
 
 PART_BYTES = 20 * 2**20
 

@@ -13,7 +13,7 @@ import trio
 from gossipcache import send
 from gossipcache.errors import Conflict, PartialFailure, SourceChanged
 from gossipcache.sending import file_version
-from gossipcache.ssh.messages import Feed, Inventory
+from gossipcache.ssh.messages.send import Feed, Inventory
 from gossipcache.system.disk import read_with_stat
 from tests.fakes.hosts import (
     MIB,

@@ -16,7 +16,7 @@ from gossipcache import send
 from gossipcache.errors import Conflict, GossipcacheError, PartialFailure, ProtocolError, TimedOut
 from gossipcache.model.results import HostStatus
 from gossipcache.sending.sender.source_guard import MAX_RETRIES, LoginGuard
-from gossipcache.ssh import messages
+from gossipcache.ssh.messages.send import Feed, FeedMessage, Inventory, Join, Offer, Serve, Start
 from gossipcache.system.build import compute_build_id
 from tests.fakes import hostile_source, spying_source
 from tests.fakes.hosts import MIB, FakeHosts, create_files, describe
@@ -210,16 +210,16 @@ def test_source_gets_few_further_logins(hosts: FakeHosts) -> None:
 @pytest.mark.parametrize(
     "last",
     [
-        messages.Join(b"", (), "old", True),
-        messages.Serve("0" * 64, (0,), b""),
-        messages.Offer("0" * 64, (), {0: b""}),
+        Join(b"", (), "old", True),
+        Serve("0" * 64, (0,), b""),
+        Offer("0" * 64, (), {0: b""}),
     ],
     ids=["tag of the old versions", "serve", "offer before join"],
 )
-def test_guard_refuses_message_after_start(last: messages.PlainMessage) -> None:
-    request = messages.Feed(0, 0, b"data", messages.Inventory({}), is_pull=False)
+def test_guard_refuses_message_after_start(last: FeedMessage) -> None:
+    request = Feed(0, 0, b"data", Inventory({}), is_pull=False)
     guard = LoginGuard(request, {0}, max_failures=1)
     guard.check(hostile_source.DOWNLOAD_FIRST_FILE)
-    guard.check(messages.Start())
+    guard.check(Start())
     with pytest.raises(ProtocolError):
         guard.check(last)

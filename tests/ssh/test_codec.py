@@ -7,16 +7,17 @@ import pytest
 from msgspec import msgpack
 
 from gossipcache.errors import ProtocolError
-from gossipcache.ssh import messages
-from gossipcache.ssh.messages import MessageParser, encode_message
+from gossipcache.ssh.codec import MessageParser, encode_message
+from gossipcache.ssh.messages.common import Hello, Message
+from gossipcache.ssh.messages.send import Receiving
 
 MARKER = b"gossipcache-message:"
 
 
 def test_parser_skips_noise_and_joins_split_messages() -> None:
-    sent: list[messages.Message] = [messages.Hello(), messages.Receiving(1)]
+    sent: list[Message] = [Hello(), Receiving(1)]
     data = b"Last login\n\xffWelcome!" + b"".join(map(encode_message, sent))
-    parser = MessageParser(100)
+    parser = MessageParser(100, is_from_host=True)
     assert [found for byte in data for found, _ in parser.feed(bytes([byte]))] == sent
 
 
@@ -33,7 +34,7 @@ def test_parser_skips_noise_and_joins_split_messages() -> None:
 )
 def test_parser_rejects_malformed_message(payload: bytes) -> None:
     with pytest.raises(ProtocolError):
-        MessageParser(2**20).feed(MARKER + len(payload).to_bytes(4) + payload)
+        MessageParser(2**20, is_from_host=True).feed(MARKER + len(payload).to_bytes(4) + payload)
 
 
 @pytest.mark.parametrize("data", [bytes(200), MARKER + (101).to_bytes(4)], ids=["noise", "message"])
@@ -47,11 +48,12 @@ def test_parser_rejects_endless_data(data: bytes) -> None:
     [
         {"type": "Serve", "name": "", "positions": [0] * (2**22 + 1), "leaf_digests": b""},
         {"type": "AskReport"},
+        {"type": "Relayed", "login": 0, "message": {"type": "Inspect"}},
     ],
-    ids=["too many items", "only the sender's"],
+    ids=["too many items", "only the sender's", "relayed from another protocol"],
 )
 def test_parser_refuses_message_that_no_host_sends(fields: dict[str, object]) -> None:
     payload = msgspec.msgpack.encode(fields)
     frame = b"gossipcache-message:" + len(payload).to_bytes(4) + payload
     with pytest.raises(ProtocolError):
-        messages.MessageParser(2**28, is_from_host=True).feed(frame)
+        MessageParser(2**28, is_from_host=True).feed(frame)
