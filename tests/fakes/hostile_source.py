@@ -15,7 +15,6 @@ from typing import Any
 import msgspec
 from blake3 import blake3
 
-from gossipcache.model.path_filter import ALL_PATHS
 from gossipcache.protocol.listing import FileEntry, Listing, SymlinkEntry, TreeEntry
 from gossipcache.ssh.codec import MessageParser, encode_message
 from gossipcache.ssh.messages.add import Enroll, Inspect
@@ -26,7 +25,6 @@ from gossipcache.ssh.messages.send import (
     AskRetry,
     Batch,
     Block,
-    Compare,
     EndOfStream,
     Feed,
     FeedMessage,
@@ -42,6 +40,7 @@ from gossipcache.ssh.messages.send import (
     Start,
     hash_batch,
 )
+from tests.fakes.compare import make_compare
 
 EVIL = b"evil"
 SECRET = b"private key"
@@ -74,10 +73,6 @@ class Attack:
     ignored: tuple[type[Message], ...] = ()
 
 
-def compare(directory: bytes, *, delete: bool = False) -> Compare:
-    return Compare("run", 0, "a", directory, b"", delete, False, False, False, ALL_PATHS)
-
-
 DOWNLOAD_FIRST_FILE = Prepare((), (0,), (), 0)
 WRITE_16_MIB = (
     WRITE_FIRST_FILE[0],
@@ -86,8 +81,8 @@ WRITE_16_MIB = (
 MASK = b"x" * (len(SECRET) - 1)
 ATTACKS = {
     "behave": Attack(),
-    "choose the directory": Attack(relayed=[compare(b"~/.ssh")]),
-    "add delete": Attack(relayed=[compare(b".", delete=True)]),
+    "choose the directory": Attack(relayed=[make_compare(b"~/.ssh")]),
+    "add delete": Attack(relayed=[make_compare(b".", delete=True)]),
     "start cluster add": Attack(relayed=[Inspect(), Enroll("invite")]),
     "feed another login": Attack(login_shift=1),
     "send another name": Attack([list_file(b".ssh/authorized_keys"), list_file(b"ckpt/new")]),

@@ -17,7 +17,6 @@ from blake3 import blake3
 
 from gossipcache import send
 from gossipcache.errors import PartialFailure
-from gossipcache.model.path_filter import ALL_PATHS
 from gossipcache.model.results import HostStatus, SendSummary
 from gossipcache.protocol.listing import FileEntry, build_listing, encode_listing
 from gossipcache.sending.sender import stream
@@ -27,7 +26,6 @@ from gossipcache.ssh.messages.send import (
     BLOCK_BYTES,
     Batch,
     Block,
-    Compare,
     Inventory,
     Prepare,
     Probe,
@@ -35,6 +33,7 @@ from gossipcache.ssh.messages.send import (
 )
 from gossipcache.system.build import compute_build_id
 from gossipcache.system.compression import compress_block
+from tests.fakes.compare import make_compare
 from tests.fakes.hosts import MIB, FakeHosts, create_files, describe, interrupt_send, send_to_both
 
 pytestmark = pytest.mark.slow
@@ -161,10 +160,7 @@ def start_host(directory: Path) -> Iterator[subprocess.Popen[bytes]]:
     command = [sys.executable, "-m", "gossipcache", "remote", compute_build_id()]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as host:
         listing = zlib.compress(encode_listing(LISTING))
-        names = "delete", "dry_run", "lists_changes", "checksum"
-        flags: dict[str, Any] = dict.fromkeys(names, False)
-        compare = Compare("run", 0, "a", bytes(directory), listing, path_filter=ALL_PATHS, **flags)
-        write_messages(host, compare)
+        write_messages(host, make_compare(bytes(directory), listing))
         read_message(host, Inventory)
         write_messages(host, Prepare((), (SMALL, LARGE), (), 0, streamed=(SMALL, LARGE)))
         try:

@@ -28,7 +28,7 @@ _NO_FLOCK_ERRNOS = (errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP, 524)
 
 
 class LockHolder(msgspec.Struct, frozen=True):
-    """The command that holds a lock. The fields are those of its `Compare`."""
+    """The command that holds a lock. The fields are from its `Compare`."""
 
     sender: str = "another command"
     run_id: str | None = None

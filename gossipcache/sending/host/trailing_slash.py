@@ -17,7 +17,7 @@ from gossipcache.ssh.messages.send import Compare
 
 def warn_about_trailing_slash(channel: SenderChannel, request: Compare, output: Output) -> None:
     """Give the command that updates DIR, if DIR has files with the names of the source's."""
-    if request.slash_command is None or len(output.names) > 1:
+    if request.options.slash_command is None or len(output.names) > 1:
         return
     directory = Path(os.path.realpath(output.directory))
     if contains_user_home(directory):
@@ -29,7 +29,7 @@ def warn_about_trailing_slash(channel: SenderChannel, request: Compare, output: 
     channel.warn(
         f"the output is {directory / output.names[0]}, because a trailing slash has no effect",
         f"to update {directory} itself (try --dry-run before you add --delete):"
-        f" {os.fsdecode(request.slash_command)} {options}",
+        f" {os.fsdecode(request.options.slash_command)} {options}",
     )
 
 

@@ -22,7 +22,7 @@ from gossipcache.ssh.destinations import Destination
 from gossipcache.ssh.host_row import StatusCallback
 from gossipcache.ssh.install import Installer
 from gossipcache.ssh.launcher import Launcher
-from gossipcache.ssh.messages.send import Compare, Report, Scan
+from gossipcache.ssh.messages.send import CompareOptions, Report, Scan
 from gossipcache.ssh.reconnector import Reconnector
 from gossipcache.system.filesystem import list_top_names
 from gossipcache.system.signals import run_interruptibly
@@ -47,7 +47,7 @@ class SendRun:
     """The arguments of `send`, once they are parsed. The methods block."""
 
     scan: Scan
-    compare: Compare
+    compare_options: CompareOptions
     destinations: Sequence[Destination]
     launcher: Launcher
     progress: StatusCallback
@@ -58,7 +58,7 @@ class SendRun:
         self._timeout_s = self.launcher.options.timeout_s
         self._hosts: list[Host] = []
         self._first_listing: Listing | None = None
-        dry_run = self.compare.dry_run
+        dry_run = self.compare_options.dry_run
         self._installer = Installer(self.launcher, may_install=self.install and not dry_run)
         self._would_install = self.install and dry_run and not self.launcher.options.remote_command
 
@@ -125,8 +125,9 @@ class SendRun:
         broadcast = Broadcast(
             feeder,
             self._installer,
-            replace(self.compare, vanished=vanished),
-            options=self.scan.options,
+            compare_options=self.compare_options,
+            vanished=vanished,
+            feed_options=self.scan.options,
             source_connection=source_connection,
             timeout_s=self._timeout_s,
             would_install=self._would_install,

@@ -68,28 +68,34 @@ class Ping(Message, frozen=True):
     """Measures the round trip. A host sends it back, until it has got `Prepare`."""
 
 
+class CompareOptions(Struct, frozen=True, kw_only=True):
+    """What every host knows of the user's command."""
+
+    run_id: str
+    delete: bool
+    dry_run: bool
+    lists_changes: bool
+    checksum: bool
+    path_filter: PathFilter
+    remove_first: bool
+    source_host: str | None
+    """The host that has the source, which is not trusted. None for the user's own machine."""
+    sender: str
+    """Describes the user's command to those that have to wait for it."""
+    slash_command: bytes | None
+    """If the only path ends with a slash, the command without its destinations, for a hint."""
+
+
 class Compare(Message, frozen=True):
     """Asks which entries of a listing exist in `directory`."""
 
-    run_id: str
+    options: CompareOptions
     index: int
     """Identifies the destination, since a host may have several."""
     host: str
     directory: bytes
     listing: bytes
     """A compressed listing with placeholder digests. Its paths start with the names being sent."""
-    delete: bool
-    dry_run: bool
-    lists_changes: bool
-    checksum: bool
-    path_filter: PathFilter
-    remove_first: bool = False
-    source_host: str | None = None
-    """The host that has the source, which is not trusted. None for the user's own machine."""
-    sender: str = ""
-    """Describes the user's command to those that have to wait for it."""
-    slash_command: bytes | None = None
-    """If the only path ends with a slash, the command without its destinations, for a hint."""
     tunnel_port: int = 0
     """Where the tunnel starts on the host, unless that is the port of the sender's node."""
     vanished: tuple[bytes, ...] = ()
@@ -442,12 +448,12 @@ def hash_batch(file_digests: Iterable[bytes]) -> bytes:
     return blake3(b"".join(file_digests)).digest()
 
 
-def compute_host_limit(request: Compare, listing: Listing) -> int:
-    """Return the length of the longest message with which an honest host answers `request`."""
+def compute_host_limit(options: CompareOptions, listing: Listing) -> int:
+    """Return the length of the longest message with which an honest host answers `Compare`."""
     limit = MAX_FIXED_MESSAGE_BYTES
     for path in (*(entry.path for entry in listing.entries), *listing.private_directories):
         limit += measure_change(path)
-    if request.delete and request.lists_changes:
+    if options.delete and options.lists_changes:
         limit += MAX_LISTED_DELETION_BYTES
     return limit
 

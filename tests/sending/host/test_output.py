@@ -22,15 +22,15 @@ from gossipcache.errors import Conflict, GossipcacheError, IntegrityError, NoSpa
 from gossipcache.files import known_files
 from gossipcache.files.atomic_write import StagedOutput
 from gossipcache.files.stat_cache import CLOCK_TICK_NS
-from gossipcache.model.path_filter import ALL_PATHS
 from gossipcache.protocol.listing import FileEntry, build_listing, encode_listing
 from gossipcache.sending.digest_cache import locate_digest_cache
 from gossipcache.sending.host import output as output_module
 from gossipcache.sending.host.output import MIN_LISTED_FILES, Output
 from gossipcache.sending.sender.plan import MAX_SHORT_STREAM_BYTES
-from gossipcache.ssh.messages.send import Compare, PartFile, Prepare
+from gossipcache.ssh.messages.send import PartFile, Prepare
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.filesystem import BytesFile
+from tests.fakes.compare import make_compare
 from tests.fakes.hosts import FakeHosts, count_changes, create_files, describe, once_in_state
 from tests.fakes.power_failure import lose_unsynced_file
 
@@ -61,13 +61,7 @@ def old_model(hosts: FakeHosts) -> Path:
 
 def open_output(model: Path, encoded: bytes = LISTING, **fields: Any) -> closing[Output]:
     listing, directory = zlib.compress(encoded), bytes(model.parent)
-    return closing(
-        Output(
-            Compare(
-                "run", 0, "a", directory, listing, True, False, False, False, ALL_PATHS, **fields
-            )
-        )
-    )
+    return closing(Output(make_compare(directory, listing, delete=True, **fields)))
 
 
 def test_output_refuses_false_digest_of_remote_source(old_model: Path) -> None:
