@@ -36,14 +36,8 @@ def plan_transfer(
     host, directory = request.inventory, os.fsdecode(request.directory)
     own_names = source.tree.find_own_outputs(host, directory)
     kept, differing = source.compare(request, own_names)
-    may_widen = options.allows_lanes(is_pull=request.is_pull) and not host.is_preview
-    is_long = source.measure(differing) >= MIN_WIDE_STREAM_BYTES
-    is_distant = may_widen and is_long and probe_distance()
-    streamed: Sequence[int] = ()
-    if is_distant and not host.has_parts:  # The swarm may have only the tunnel to such a host.
-        streamed = differing
-    elif not host.is_preview:
-        streamed = _select_streamed(source, differing, request, options)
+    is_distant = _may_widen(source.measure(differing), request, options) and probe_distance()
+    streamed = _select_streamed(source, differing, request, options, is_distant=is_distant)
     needs_node = len(streamed) < len(differing)
     pack_bytes = source.measure(at for at in differing if source.get_size(at) < LARGE_FILE_BYTES)
     extra_bytes = pack_bytes + (STORE_BYTES if needs_node else 0)
@@ -96,9 +90,20 @@ def _is_readable(source: Source, position: int) -> bool:
     return source.is_available(position)
 
 
+def _may_widen(size_bytes: int, request: Feed, options: FeedOptions) -> bool:
+    """Return whether the stream would get further connections if the host were distant."""
+    if request.inventory.is_preview or size_bytes < MIN_WIDE_STREAM_BYTES:
+        return False
+    return options.allows_lanes(is_pull=request.is_pull)
+
+
 def _select_streamed(
-    source: Source, needed: Sequence[int], request: Feed, options: FeedOptions
+    source: Source, needed: Sequence[int], request: Feed, options: FeedOptions, *, is_distant: bool
 ) -> Sequence[int]:
+    if request.inventory.is_preview:
+        return ()
+    if is_distant and not request.inventory.has_parts:
+        return needed  # The swarm may have only the tunnel to such a host.
     if not options.is_encrypted:
         return [position for position in needed if source.get_size(position) == 0]
     if request.is_pull or _prefers_stream(source, needed, request.inventory, options):
