@@ -60,12 +60,7 @@ from gossipcache.home.directory import absolute_path
 from gossipcache.model.hints import format_command
 from gossipcache.model.ids import encode_task_name
 from gossipcache.model.path_filter import PathFilter
-from gossipcache.model.results import (
-    ExportResult,
-    ImportResult,
-    Progress,
-    StatResult,
-)
+from gossipcache.model.results import ExportResult, ImportResult, Progress, StatResult
 from gossipcache.model.units import (
     MAX_NAMES_IN_MESSAGE,
     escape_control_chars,
@@ -203,7 +198,7 @@ def export_command(
     target = target or "./"
     with look_up_name(options.connect, task) as task:
         if hosts:
-            _export_to_hosts(options, task, target, hosts, flags)
+            _export_to_hosts(options, ExportRequest(task, PurePath(target), **flags), target, hosts)
             return
         check_output_path(options, task.cid, target)
         request = build_export_request(task, target, **flags)
@@ -215,19 +210,15 @@ def export_command(
 
 
 def _export_to_hosts(
-    options: GlobalOptions,
-    task: TaskQuery,
-    target: str,
-    hosts: tuple[str, ...],
-    flags: dict[str, Any],
+    options: GlobalOptions, request: ExportRequest, target: str, hosts: tuple[str, ...]
 ) -> None:
     from gossipcache.cli.send import list_hosts, show_hosts
     from gossipcache.client.remote_export.command import RemoteExport
 
     client, names = options.connect(), list_hosts(hosts, None)
-    check_output_path(options, task.cid, target, hosts=names)
-    remote = RemoteExport(client, task, target, names, may_start_node=options.autostart, **flags)
-    with show_hosts(options, "this machine", dry_run=flags["dry_run"]) as table:
+    check_output_path(options, request.task.cid, target, hosts=names)
+    remote = RemoteExport(client, request, target, names, may_start_node=options.autostart)
+    with show_hosts(options, "this machine", dry_run=request.dry_run) as table:
         remote.run(table.update, table.set_summary, options.warn)
 
 

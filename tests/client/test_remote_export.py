@@ -13,7 +13,13 @@ from typing import Any
 import pytest
 
 from gossipcache import AsyncCache, Cache, Progress
-from gossipcache.errors import Conflict, PartialFailure, UnsupportedVersion, UsageError
+from gossipcache.errors import (
+    Conflict,
+    NodeUnreachable,
+    PartialFailure,
+    UnsupportedVersion,
+    UsageError,
+)
 from gossipcache.home.config_file import update_config
 from gossipcache.model.hints import COMMAND_PATTERN
 from gossipcache.system.build import BUILDS_DIRECTORY
@@ -31,9 +37,9 @@ def export(lab: Lab, *arguments: str, exit_code: int = 0) -> list[dict[str, Any]
     return list(json.loads(result.stdout)["hosts"])
 
 
-def follow_hint(lab: Lab, row: dict[str, Any]) -> None:
+def follow_hint(lab: Lab, row: dict[str, Any], machine: str = "here") -> None:
     (command,) = re.findall(COMMAND_PATTERN, row["error"]["hint"])
-    assert lab.run("here", *shlex.split(command)).returncode == 0
+    assert lab.run(machine, *shlex.split(command)).returncode == 0
 
 
 def test_hosts_get_one_version_with_the_options_of_export(lab: Lab) -> None:
@@ -79,6 +85,16 @@ def test_stranger_and_other_build_fail_with_hints_that_work(lab: Lab, hosts: Fak
     (outdated,) = export(lab, "--hosts", "a", exit_code=UnsupportedVersion.exit_code)
     assert not (lab.root / "a" / BUILDS_DIRECTORY).exists()
     assert re.findall(COMMAND_PATTERN, outdated["error"]["hint"]) == [" cluster add --upgrade"]
+
+
+def test_hint_for_stopped_member_names_the_host_and_works_there(lab: Lab) -> None:
+    lab.add("a")
+    lab.run("here", "import", str(create_files(lab.root / "model", 1, 10)))
+    lab.run("a", "node", "stop")
+    (row,) = export(lab, "--hosts", "a", "--no-start", exit_code=NodeUnreachable.exit_code)
+    assert row["error"]["hint"].startswith("on a: ")
+    follow_hint(lab, row, machine="a")
+    export(lab, "--hosts", "a", "--no-start")
 
 
 async def test_library_exports_on_the_other_member_although_the_login_is_reset(lab: Lab) -> None:

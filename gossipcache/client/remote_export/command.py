@@ -9,16 +9,13 @@ import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import AsyncExitStack, closing
-from pathlib import PurePath
-from typing import Any
 
-import msgspec
 import trio
 from msgspec.structs import replace
 
 from gossipcache.client.api import ControlClient
 from gossipcache.client.export.destination import is_stdout
-from gossipcache.client.remote_export.member import ExportJob, make_stream_error
+from gossipcache.client.remote_export.member import ExportJob, encode_job, make_stream_error
 from gossipcache.errors import (
     GossipcacheError,
     Interrupted,
@@ -27,7 +24,6 @@ from gossipcache.errors import (
     UsageError,
 )
 from gossipcache.model.hints import format_command
-from gossipcache.model.path_filter import PathFilter
 from gossipcache.model.results import (
     ExportResult,
     HostStatus,
@@ -41,7 +37,6 @@ from gossipcache.requests import (
     PolicyRequest,
     ResolveRequest,
     StatusRequest,
-    TaskQuery,
 )
 from gossipcache.ssh.connection import HostConnection
 from gossipcache.ssh.destinations import Destination, expand_hosts
@@ -67,39 +62,34 @@ class RemoteExport:
     """One run of `export --hosts`. Creating it resolves the name, so that all get one version.
 
     Args:
+        target: The path of `request` as the user has written it.
         hosts: Names as ssh accepts them, ranges, or `ALL_HOSTS`.
-        flags: Further fields of `ExportRequest`.
     """
 
     def __init__(
         self,
         client: ControlClient,
-        task: TaskQuery,
+        request: ExportRequest,
         target: str,
         hosts: Iterable[str],
         *,
         may_start_node: bool,
-        path_filter: PathFilter,
-        **flags: Any,
     ) -> None:
         if is_stdout(target):
             raise make_stream_error(target)
-        request = ExportRequest(task, PurePath("/", target), **flags)
-        request.validate()
         self._started_at = time.monotonic()
         self._client = client
         self._target = target
         self._timeout_s = request.timeout_s
         self._hosts = _select_hosts(client, hosts)
         self._known_options = recall_options(client.home)
-        self._resolved = client.send(ResolveRequest(task, timeout_s=request.timeout_s))
+        self._resolved = client.send(ResolveRequest(request.task, timeout_s=request.timeout_s))
+        task = replace(
+            request.task, blob_id=self._resolved.blob_id, version=self._resolved.version or None
+        )
         self._job = ExportJob(
-            task=replace(
-                task, blob_id=self._resolved.blob_id, version=self._resolved.version or None
-            ),
+            request=replace(request, task=task),
             target=os.fsencode(target),
-            path_filter=path_filter,
-            flags=flags,
             may_start_node=may_start_node,
             cluster_id=client.send(PolicyRequest()).cluster_id,
             sender_node=client.send(StatusRequest()).id,
@@ -126,9 +116,9 @@ class RemoteExport:
                     nursery.start_soon(self._visit_host, row, warn)
 
         run_interruptibly(lambda: run_with_background(self._watch_cancellation, visit_hosts))
-        if not self._job.flags.get("dry_run"):
+        if not self._job.request.dry_run:
             report(self._summarize())
-        raise_failures(f"export {self._job.task.cid} to", self._list_statuses())
+        raise_failures(f"export {self._job.request.task.cid} to", self._list_statuses())
 
     def run_for_library(self, progress: ProgressCallback | None) -> ExportResult:
         """Like `run`, but add up the hosts' progress and results."""
@@ -238,7 +228,7 @@ class RemoteExport:
     ) -> None:
         host = row.destination.host
         row.update(state="comparing")
-        await connection.send(Export(msgspec.msgpack.encode(replace(self._job, host=host))))
+        await connection.send(Export(encode_job(self._job), host))
         with trio.move_on_after((self._timeout_s or math.inf) + TIMEOUT_GRACE_S):
             while True:
                 answer = await connection.receive_any()

@@ -3,26 +3,29 @@
 from __future__ import annotations
 
 import os
-import re
 from functools import partial
-from pathlib import Path
-from typing import Any
+from pathlib import Path, PurePath
 
 import msgspec
 
 from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import ensure_node_listening
-from gossipcache.client.export.command import build_export_request, export
+from gossipcache.client.export.command import export, resolve_output
 from gossipcache.client.export.destination import is_regular_destination
 from gossipcache.client.warnings import warning_handler
-from gossipcache.errors import GossipcacheError, NotPermitted, UnsupportedVersion, UsageError
+from gossipcache.errors import (
+    Conflict,
+    GossipcacheError,
+    NotPermitted,
+    UnsupportedVersion,
+    UsageError,
+)
 from gossipcache.home.directory import resolve_home
 from gossipcache.home.login_shell import check_no_hidden_node
 from gossipcache.home.system_node import has_system_node
-from gossipcache.model.hints import COMMAND_PATTERN, format_command
-from gossipcache.model.path_filter import PathFilter
+from gossipcache.model.hints import format_command
 from gossipcache.model.results import ExportResult, Progress
-from gossipcache.requests import PolicyRequest, StatusRequest, TaskQuery
+from gossipcache.requests import ExportRequest, PolicyRequest, StatusRequest
 from gossipcache.ssh.channel import SenderChannel
 from gossipcache.ssh.messages.export import Export, Exported, Exporting
 from gossipcache.ssh.messages.send import Done
@@ -31,40 +34,45 @@ from gossipcache.system.filesystem import encode_path
 
 
 class ExportJob(msgspec.Struct, frozen=True, kw_only=True):
-    """What a host has to export. `task` names one version."""
+    """What every host has to export."""
 
-    task: TaskQuery
+    request: ExportRequest
+    """Its task names one version. Each host resolves the path, and applies its own umask."""
     target: bytes
-    path_filter: PathFilter
-    flags: dict[str, Any]
-    """The other fields of `ExportRequest`."""
+    """The path as the user has written it. A `PurePath` drops `./` and a trailing slash."""
     may_start_node: bool
     cluster_id: str
     sender_node: str
-    host: str = ""
-    """The name by which the user knows this machine."""
 
 
-def serve_export(channel: SenderChannel, request: Export) -> None:
+def encode_job(job: ExportJob) -> bytes:
+    return msgspec.msgpack.encode(job, enc_hook=os.fsencode)
+
+
+def _decode_path(_type: type, path: bytes) -> PurePath:
+    return PurePath(os.fsdecode(path))
+
+
+def serve_export(channel: SenderChannel, message: Export) -> None:
     """Run the export, if this machine is a member of the sender's cluster."""
-    job = msgspec.msgpack.decode(request.job, type=ExportJob)
+    job = msgspec.msgpack.decode(message.job, type=ExportJob, strict=False, dec_hook=_decode_path)
     warning_handler.set(channel.warn)
     client = ControlClient(resolve_home(None))
-    _check_member(client, job)
+    _check_member(client, job, message.host)
     try:
         result = _export(channel, client, job)
     except GossipcacheError as error:
-        # The user would otherwise run the hint's commands on the wrong machine.
-        error.hint = re.sub(
-            f"{COMMAND_PATTERN}(?! on | there)", rf"\g<0> on {job.host}", error.hint
-        )
+        # If the node does not start, such an error is about this machine's settings instead.
+        is_about_arguments = isinstance(error, Conflict | UsageError) and client.is_node_listening()
+        if not is_about_arguments:  # The user must run the hint's commands here.
+            error.hint = f"on {message.host}: {error.hint}"
         raise
     for warning in result.warnings:
         channel.warn(warning)
     channel.send(_describe_result(result, job.sender_node))
 
 
-def _check_member(client: ControlClient, job: ExportJob) -> None:
+def _check_member(client: ControlClient, job: ExportJob, host: str) -> None:
     """Raise `NotPermitted` for a stranger, whose node we must not start."""
     credentials = client.home.read_credentials()
     cluster_id = None if credentials is None else credentials.cluster_id.hex()
@@ -75,9 +83,9 @@ def _check_member(client: ControlClient, job: ExportJob) -> None:
     if cluster_id == job.cluster_id:
         return
     check_no_hidden_node(client.home)
-    hint = f"run {format_command('cluster add', job.host)}"
+    hint = f"run {format_command('cluster add', host)}"
     if credentials is not None:
-        hint = f"run 'gossipcache cluster leave' on {job.host}, and then {hint}"
+        hint = f"run 'gossipcache cluster leave' on {host}, and then {hint}"
     raise NotPermitted("it is not a member of this cluster", hint)
 
 
@@ -86,7 +94,7 @@ def _export(channel: SenderChannel, client: ControlClient, job: ExportJob) -> Ex
     if client.send(StatusRequest()).build != compute_build_id():
         raise UnsupportedVersion("its node runs another build")
     target = os.path.join(Path.home(), os.path.expanduser(os.fsdecode(job.target)))
-    request = build_export_request(job.task, target, path_filter=job.path_filter, **job.flags)
+    request = resolve_output(job.request, target)
     if not is_regular_destination(str(request.path)):
         raise make_stream_error(target)
     return export(client, request, partial(_report_progress, channel))

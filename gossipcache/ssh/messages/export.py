@@ -11,6 +11,8 @@ class Export(Message, frozen=True):
 
     job: bytes
     """An encoded `ExportJob`. Importing its types here would slow down every `send`."""
+    host: str
+    """The name by which the user knows the member."""
 
 
 class Exporting(Message, frozen=True):
