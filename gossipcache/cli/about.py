@@ -4,11 +4,7 @@ from __future__ import annotations
 
 import click
 
-from gossipcache.cli.options import (
-    GlobalOptions,
-    format_examples,
-    global_options,
-)
+from gossipcache.cli.options import GlobalOptions, format_examples, global_options
 from gossipcache.model.version import __version__
 from gossipcache.system.build import compute_build_id, format_build
 

@@ -13,9 +13,7 @@ from typing import Any, Literal
 import click
 from msgspec.structs import replace
 
-from gossipcache.cli.node import (
-    format_task_names,
-)
+from gossipcache.cli.node import format_task_names
 from gossipcache.cli.options import (
     GlobalOptions,
     format_examples,
@@ -25,25 +23,11 @@ from gossipcache.cli.options import (
 )
 from gossipcache.cli.output import format_fields
 from gossipcache.client.api import ControlClient
-from gossipcache.errors import (
-    GossipcacheError,
-    Interrupted,
-    UsageError,
-)
-from gossipcache.home.directory import (
-    read_key_seed,
-    write_private_file,
-)
-from gossipcache.model.ids import (
-    parse_node_id,
-    selector_matches_node,
-)
+from gossipcache.errors import GossipcacheError, Interrupted, UsageError
+from gossipcache.home.directory import read_key_seed, write_private_file
+from gossipcache.model.ids import parse_node_id, selector_matches_node
 from gossipcache.model.results import ClusterEntry, MemberInfo, NamedNode, RecoveryResult
-from gossipcache.model.units import (
-    format_age,
-    format_truncated_list,
-    parse_duration_with_unit,
-)
+from gossipcache.model.units import format_age, format_truncated_list, parse_duration_with_unit
 from gossipcache.requests import (
     InviteRequest,
     MembersRequest,

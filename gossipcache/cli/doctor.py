@@ -23,15 +23,8 @@ from gossipcache.cli.options import GlobalOptions, format_examples, global_optio
 from gossipcache.cli.output import adapt_to_shell, format_record_health
 from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import read_settings
-from gossipcache.client.maintenance import (
-    find_outdated_node,
-)
-from gossipcache.errors import (
-    GossipcacheError,
-    IntegrityError,
-    NotPermitted,
-    normalize_error,
-)
+from gossipcache.client.maintenance import find_outdated_node
+from gossipcache.errors import GossipcacheError, IntegrityError, NotPermitted, normalize_error
 from gossipcache.home.directory import Home
 from gossipcache.home.settings import check_network_settings
 from gossipcache.model.ids import parse_address

@@ -62,7 +62,6 @@ from gossipcache.model.ids import encode_task_name
 from gossipcache.model.path_filter import PathFilter
 from gossipcache.model.results import ExportResult, ImportResult, Progress, StatResult
 from gossipcache.model.units import (
-    MAX_NAMES_IN_MESSAGE,
     escape_control_chars,
     format_count,
     format_size,
@@ -337,7 +336,7 @@ def _delete_prefix(
     if not dry_run:
         if should_prompt and result.deleted:
             names = [format_task_name(task) for task in result.deleted]
-            _confirm(f"Delete {format_truncated_list(names, MAX_NAMES_IN_MESSAGE)} from all nodes?")
+            _confirm(f"Delete {format_truncated_list(names)} from all nodes?")
         result, error = run_deletion(client, result, options.open_checkouts(), timeout_s)
     verb = "would delete" if dry_run else "deleted"
     lines = [f"{verb} {format_task_name(task)}" for task in result.deleted]

@@ -126,7 +126,7 @@ def format_count(count: int, noun: str, plural: str = "") -> str:
     return f"{count} {noun if count == 1 else plural or noun + 's'}"
 
 
-def format_truncated_list(items: Sequence[str], limit: int) -> str:
+def format_truncated_list(items: Sequence[str], limit: int = MAX_NAMES_IN_MESSAGE) -> str:
     """Join the first `limit` items with commas, and count the rest: `a, b and 3 more`."""
     rest = f" and {len(items) - limit} more" if len(items) > limit else ""
     return ", ".join(items[:limit]) + rest

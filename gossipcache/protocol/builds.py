@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from gossipcache.errors import UnsupportedVersion
 from gossipcache.model.hints import UPGRADE_HINT
 from gossipcache.model.results import ErrorReport, MemberInfo
-from gossipcache.model.units import MAX_NAMES_IN_MESSAGE, format_truncated_list
+from gossipcache.model.units import format_truncated_list
 
 
 def find_incompatible_members(members: Sequence[MemberInfo]) -> ErrorReport | None:
@@ -15,7 +15,7 @@ def find_incompatible_members(members: Sequence[MemberInfo]) -> ErrorReport | No
     names = [member.name for member in members if member.is_incompatible]
     if not names:
         return None
-    listed = format_truncated_list(names, MAX_NAMES_IN_MESSAGE)
+    listed = format_truncated_list(names)
     message = f"cannot connect to {listed}: no protocol version in common"
     return ErrorReport(UnsupportedVersion.code, message, UPGRADE_HINT)
 
@@ -31,6 +31,6 @@ def find_other_builds(
     ]
     if not others:
         return None
-    listed = format_truncated_list(others, MAX_NAMES_IN_MESSAGE)
+    listed = format_truncated_list(others)
     message = f"this machine runs {release} (build {build}), but {listed}"
     return ErrorReport(UnsupportedVersion.code, message, UPGRADE_HINT)

@@ -37,7 +37,7 @@ from gossipcache.ssh.messages.common import (
     make_unexpected_error,
 )
 from gossipcache.ssh.messages.send import MAX_COMPARE_BYTES
-from gossipcache.ssh.striping import Merger, Splitter
+from gossipcache.ssh.striping import Merger, Splitter, start_daemon_thread
 from gossipcache.system.build import is_copy, locate_copies
 
 M = TypeVar("M", bound=Message)
@@ -67,8 +67,8 @@ class SenderChannel:
         self._splitter: Splitter | None = None
         install_path = fit_text(locate_copies()) if is_copy() else ""
         self.send(Hello(find_spec("numpy") is not None, install_path, self._describe_lanes()))
-        threading.Thread(target=self._read_messages, daemon=True).start()
-        threading.Thread(target=self._send_heartbeats, daemon=True).start()
+        start_daemon_thread(self._read_messages)
+        start_daemon_thread(self._send_heartbeats)
 
     @property
     def has_backlog(self) -> bool:
@@ -185,7 +185,7 @@ class SenderChannel:
                 self._stripe_input(indexes)
             case AskStripe(indexes):
                 # On a dead link it would block, and this thread has to notice the silence.
-                threading.Thread(target=self._stripe_output, args=(indexes,), daemon=True).start()
+                start_daemon_thread(self._stripe_output, indexes)
             case AskNarrow():
                 if self._splitter is not None:
                     self._splitter.narrow()

@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 import struct
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import count
 
@@ -21,6 +21,11 @@ MAX_FRAMES_AHEAD = 512
 """Bounds the buffer for reordering at 32 MiB. Each ssh holds up to 2 MiB."""
 HEADER = struct.Struct(">QI")
 """The number of a frame, and the length of its data."""
+
+
+def start_daemon_thread(function: Callable[..., None], *arguments: object) -> None:
+    """Run `function` in a thread that does not delay our exit, since it may block on a pipe."""
+    threading.Thread(target=function, args=arguments, daemon=True).start()
 
 
 class Splitter:
@@ -33,7 +38,7 @@ class Splitter:
         self._numbers = count()
         self._lane_count = len(lanes)
         for index, lane in enumerate(lanes):
-            threading.Thread(target=self._feed_lane, args=(index, lane), daemon=True).start()
+            start_daemon_thread(self._feed_lane, index, lane)
 
     def narrow(self) -> None:
         """Close all lanes but the first, each after its current frame."""
@@ -70,10 +75,10 @@ class Merger:
         self._frames: dict[int, bytes] = {}
         self._next_number = 0
         self._has_ended = False
-        threading.Thread(target=self._write_in_order, args=(writer,), daemon=True).start()
-        threading.Thread(target=self._read_first_lane, args=(lanes[0], unread), daemon=True).start()
+        start_daemon_thread(self._write_in_order, writer)
+        start_daemon_thread(self._read_first_lane, lanes[0], unread)
         for lane in lanes[1:]:
-            threading.Thread(target=self._read_lane, args=(lane, b""), daemon=True).start()
+            start_daemon_thread(self._read_lane, lane, b"")
 
     def end(self) -> None:
         """End the stream at the first frame that is missing."""

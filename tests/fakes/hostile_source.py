@@ -104,7 +104,8 @@ ATTACKS = {
     "report countless paths": Attack(changed=(b"path",) * 2**17),
     "start a node": Attack(relayed=[DOWNLOAD_FIRST_FILE, Start()]),
     "read a file": Attack(relayed=[Prepare((), (), (), 0), Start(), Serve("0" * 64, (0,), b"")]),
-    "name a file that is not listed": Attack(relayed=[Prepare((), (-1,), (), 0, (-1,))]),
+    "name a file that is not listed": Attack(relayed=[Prepare((), (9,), (), 0, (9,))]),
+    "name a file from the end": Attack(relayed=[Prepare((), (-1,), (), 0, (-1,))]),
     "send a listing that expands": Attack(listing_bytes=2**28 + 1),
     "send a huge message": Attack(
         relayed=[WRITE_FIRST_FILE[0], Block(0, 0, b"", "plain", memoryview(bytes(2**23)))]

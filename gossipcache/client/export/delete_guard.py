@@ -23,7 +23,7 @@ from gossipcache.files.reserved_names import is_reserved_name
 from gossipcache.files.stat_cache import StatCache
 from gossipcache.files.stat_cache_files import StatCacheFile
 from gossipcache.home.directory import Home
-from gossipcache.model.units import MAX_NAMES_IN_MESSAGE, format_truncated_list
+from gossipcache.model.units import format_truncated_list
 from gossipcache.requests import ExportRequest
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.filesystem import decode_path
@@ -89,7 +89,7 @@ class DeleteGuard:
         if foreign:
             raise UsageError(
                 f"cannot delete the files in {path}: no export of {cid!r} has written"
-                f" {format_truncated_list(foreign, MAX_NAMES_IN_MESSAGE)}",
+                f" {format_truncated_list(foreign)}",
                 f"{hint} keep them with `exclude=...`, or add `force=True` to delete them",
             )
 

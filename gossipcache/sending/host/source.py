@@ -72,15 +72,9 @@ class _FeedServer:
 
     async def run(self) -> None:
         await self._send(Scanned(self._feeder.compressed_listing))
-        kinds = (
-            Feed,
-            Relayed,
-            StopFeeding,
-            AskRetry,
-            AskReport,
-            Finish,
+        receive = partial(
+            self._channel.receive, Feed, Relayed, StopFeeding, AskRetry, AskReport, Finish
         )
-        receive = partial(self._channel.receive, *kinds)
         async with trio.open_nursery() as nursery:
             while True:
                 match await trio.to_thread.run_sync(receive, abandon_on_cancel=True):

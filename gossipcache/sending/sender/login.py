@@ -75,10 +75,6 @@ class Host(HostRow):
         has_given_up = self.login is not None and self.login.has_failed_in_swarm
         return has_given_up and not self.has_reached_swarm
 
-    def count_streamed(self, size_bytes: int, wire_bytes: int) -> None:
-        self.stream_bytes += size_bytes
-        self.wire_bytes += wire_bytes
-
 
 class Login:
     """The `HostLink` of a host that has taken its inventory.
@@ -174,7 +170,8 @@ class Login:
     def _record_chunk(self, completed: Iterable[int], size_bytes: int, data: memoryview) -> None:
         self.delivered.update(completed)
         if data:
-            self._host.count_streamed(size_bytes, len(data))
+            self._host.stream_bytes += size_bytes
+            self._host.wire_bytes += len(data)
 
     async def read_answers(self) -> None:
         """Follow the host until cancelled. The feeder gets only the answers that it needs."""

@@ -21,7 +21,7 @@ from gossipcache.files.scan import (
 )
 from gossipcache.files.source_files import resolve_and_stat
 from gossipcache.files.stat_cache import is_settled
-from gossipcache.model.units import MAX_NAMES_IN_MESSAGE, format_truncated_list
+from gossipcache.model.units import format_truncated_list
 from gossipcache.protocol.listing import DirectoryEntry
 from gossipcache.sending.markers import MarkerSearch
 from gossipcache.sending.wildcards import expand_wildcard
@@ -59,12 +59,12 @@ class SourceTree:
             return
         # The patterns are not to blame if they had nothing to choose from.
         if not self._paths or not all(map(_is_empty, paths)):
-            raise make_no_match_error(format_truncated_list(paths, MAX_NAMES_IN_MESSAGE))
+            raise make_no_match_error(format_truncated_list(paths))
 
     def list_warnings(self) -> list[str]:
         warnings = []
         if self.scanned.skipped:
-            skipped = format_truncated_list(self.scanned.skipped, MAX_NAMES_IN_MESSAGE)
+            skipped = format_truncated_list(self.scanned.skipped)
             warnings.append(
                 f"skipped {skipped}: special files, partial downloads and node home directories"
                 " cannot be sent"

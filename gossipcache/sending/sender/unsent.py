@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 
 from gossipcache.errors import GossipcacheError, SourceChanged, SourceGrowing, from_os_error
-from gossipcache.model.units import MAX_NAMES_IN_MESSAGE, format_truncated_list
+from gossipcache.model.units import format_truncated_list
 from gossipcache.sending.sender.run import SendOutcome
 from gossipcache.ssh.messages.send import Report
 from gossipcache.system.filesystem import decode_path
@@ -29,7 +29,7 @@ def describe_unsent(
         names = sorted(set(map(decode_path, paths)).difference(by_path))
         by_path |= {name: make_error(name) for name in names}
         if names:
-            errors.append(make_error(format_truncated_list(names, MAX_NAMES_IN_MESSAGE)))
+            errors.append(make_error(format_truncated_list(names)))
     # The report of a source on a host need not agree with what it has told the receivers.
     if not errors and any(status.skipped for status in outcome.statuses):
         errors.append(_make_changed_error("some files"))
@@ -37,9 +37,9 @@ def describe_unsent(
 
 
 def _make_unreadable_error(report: Report, source_host: str) -> GossipcacheError:
-    names = format_truncated_list(sorted(map(decode_path, report.unreadable)), MAX_NAMES_IN_MESSAGE)
+    names = format_truncated_list(sorted(map(decode_path, report.unreadable)))
     causes = sorted({text for _, text in report.unreadable.values()})
-    cause = format_truncated_list(causes, MAX_NAMES_IN_MESSAGE)
+    cause = format_truncated_list(causes)
     remedy = "make them readable"
     if all(code == errno.ENOENT for code, _ in report.unreadable.values()):
         remedy = "remove the links"

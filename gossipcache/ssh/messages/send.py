@@ -59,6 +59,9 @@ NO_DATA = memoryview(b"")
 
 Errno = Annotated[int, Meta(ge=0, le=4095)]
 Digest = Annotated[bytes, Meta(max_length=32)]
+Paths = Annotated[tuple[bytes, ...], BOUNDED]
+Positions = Annotated[tuple[Count, ...], BOUNDED]
+"""Indexes into the entries of the listing."""
 Origin = Literal["partial", "old"]
 """Where a host has some content: in its partial download, or in the file that is replaced."""
 Encoding = Literal["plain", "compressed", "zeros", Origin]
@@ -148,33 +151,33 @@ class PartFile(Struct, frozen=True, array_like=True, gc=False):
 class Shortfall(Struct, frozen=True):
     """What a host does not get in full. It adds up all that it is told."""
 
-    changed: Annotated[tuple[bytes, ...], BOUNDED] = ()
+    changed: Paths = ()
     """The files that are not sent, because the source has other content under their paths now."""
-    vanished: Annotated[tuple[bytes, ...], BOUNDED] = ()
+    vanished: Paths = ()
     """The paths that are gone, so that the listing may lack their successors."""
-    unreadable: Annotated[tuple[bytes, ...], BOUNDED] = ()
-    dangling: Annotated[tuple[bytes, ...], BOUNDED] = ()
+    unreadable: Paths = ()
+    dangling: Paths = ()
     """Those of them that are symlinks without a target."""
-    growing: Annotated[tuple[Count, ...], BOUNDED] = ()
+    growing: Positions = ()
     """The positions of the files that are longer by now than the listing says."""
-    unfinished: Annotated[tuple[Count, ...], BOUNDED] = ()
+    unfinished: Positions = ()
     """The positions of those that a program has open for writing."""
-    rewritten: Annotated[tuple[Count, ...], BOUNDED] = ()
+    rewritten: Positions = ()
     """The positions of those that such a program has changed since we captured them."""
 
 
 class Prepare(Message, frozen=True):
     """Tells a host what becomes of each file."""
 
-    kept: Annotated[tuple[int, ...], BOUNDED]
+    kept: Positions
     """The positions of the files that are right."""
-    needed: Annotated[tuple[int, ...], BOUNDED]
+    needed: Positions
     """The positions of those that the host will receive."""
-    skipped: Annotated[tuple[bytes, ...], BOUNDED]
+    skipped: Paths
     """The paths to leave as they are: the source itself, and the homes of nodes."""
     disk_bytes: int
     """The space that it takes to receive the needed files, without holes."""
-    streamed: Annotated[tuple[int, ...], BOUNDED] = ()
+    streamed: Positions = ()
     """Those of the needed files that travel inside SSH."""
     is_resumable: bool = False
     """Whether the stream is so long that the host keeps what arrives, and answers `Reusable`."""
@@ -284,7 +287,7 @@ class Serve(Message, frozen=True):
     """Asks a host to serve the part `name`, which consists of the files at `positions`."""
 
     name: str
-    positions: Annotated[tuple[int, ...], BOUNDED]
+    positions: Positions
     leaf_digests: bytes
     """They save the host from reading those files."""
 
@@ -422,7 +425,7 @@ class AskReport(Message, frozen=True):
 class Report(Message, frozen=True):
     """What only the source knows about a run."""
 
-    changed: Annotated[tuple[bytes, ...], BOUNDED]
+    changed: Paths
     """The files that have changed since the scan, and were not sent."""
     unreadable: Annotated[dict[bytes, tuple[Errno, Text]], BOUNDED]
     """The errno and its text, for each path that cannot be read."""

@@ -40,6 +40,7 @@ REFUSED = [
     "look up a path outside",
     "start a node",
     "name a file that is not listed",
+    "name a file from the end",
     "send a listing that expands",
     "send a huge message",
 ]
