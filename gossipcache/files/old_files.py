@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
+from contextlib import suppress
 
-from gossipcache.files.atomic_write import PathParts, StagedOutput
+from gossipcache.files.atomic_write import StagedOutput
+from gossipcache.files.dir_handles import PathParts
 from gossipcache.system.filesystem import FileStat
 
 REMOVE_FIRST_HINT = (
@@ -20,7 +22,7 @@ class OldFiles:
         self._output = output
         self._stats: dict[PathParts, FileStat] = {}
         for parts in paths:
-            stat = output.stat_committed(parts)
+            stat = output.comparison.stat_current(parts)
             if stat is not None and stat.kind != "directory":
                 self._stats[parts] = stat
 
@@ -35,7 +37,9 @@ class OldFiles:
         """Remove the files, and return their number.
 
         Even those that free nothing go, so that an interrupted commit cannot mix two versions.
+        A replacement still gets the permissions of the old file.
         """
         for parts in self._stats:
-            self._output.remove_existing(parts)
+            with suppress(FileNotFoundError):
+                self._output.dirs.remove(parts)
         return len(self._stats)

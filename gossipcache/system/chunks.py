@@ -61,9 +61,7 @@ def iter_zeros(count: int) -> Iterator[memoryview]:
         yield memoryview(_ZEROS)[: count - at]
 
 
-def has_same_bytes(
-    file: DiskFile, source: DiskFile, start: int, size: int, progress: ByteProgressCallback
-) -> bool:
+def has_same_bytes(file: DiskFile, source: DiskFile, start: int, size: int) -> bool:
     """Return whether `file` begins with the `size` bytes at `start` in `source`."""
     at = 0
     while at < size:
@@ -73,7 +71,6 @@ def has_same_bytes(
             return False
         at += count
         if at < size:  # Skip the holes that both files have.
-            progress(start + at)
             source_data, _ = source.find_data(start + at, start + size)
             at = min(file.find_data(at, size)[0], source_data - start)
     return True

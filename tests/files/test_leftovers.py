@@ -164,14 +164,14 @@ def test_delete_does_not_enter_mount_point(
 def test_delete_fails_when_directory_in_the_way_contains_node_home(
     os_harness: StoreHarness, target: Path, appears_late: bool
 ) -> None:
-    def create_home(_done_bytes: int = 0) -> None:
+    def create_home() -> None:
         create_files(target, "a/home/node.key", "a/home/node.lock")
 
     create_files(target, "a/x", "old")
     if not appears_late:
         create_home()
     with pytest.raises(Conflict):
-        export_with_delete(os_harness, target, progress=create_home)
+        export_with_delete(os_harness, target, on_staged=create_home)
     assert list_paths(target) == {
         "a",
         "a/x",
@@ -184,7 +184,7 @@ def test_delete_fails_when_directory_in_the_way_contains_node_home(
 
 def test_delete_keeps_files_of_concurrent_writers(os_harness: StoreHarness, target: Path) -> None:
     create_files(target, ".gossipcache-1.part/staged-0")
-    export_with_delete(os_harness, target, progress=lambda _: create_files(target, "late"))
+    export_with_delete(os_harness, target, on_staged=lambda: create_files(target, "late"))
     assert list_extra_paths(target) == {
         ".gossipcache-1.part",
         ".gossipcache-1.part/staged-0",
@@ -198,7 +198,7 @@ def test_delete_removes_nothing_when_export_fails(
 ) -> None:
     rename = OsDirHandle.rename
 
-    def fail_write(_done_bytes: int) -> None:
+    def fail_write() -> None:
         if step == "write":
             raise Interrupted("interrupted")
 
@@ -213,7 +213,7 @@ def test_delete_removes_nothing_when_export_fails(
     before = list_paths(target)
     monkeypatch.setattr(OsDirHandle, "rename", fail_rename)
     with pytest.raises(Interrupted):
-        export_with_delete(os_harness, target, progress=fail_write)
+        export_with_delete(os_harness, target, on_staged=fail_write)
     assert list_paths(target) == before
 
 
@@ -223,13 +223,13 @@ def test_delete_does_not_follow_symlink_swapped_for_leftover_directory(
     """Any user with write access to the target directory can do this."""
     create_files(target, "old/x", "../private/x", *(f"z{number}/x" for number in range(40)))
 
-    def swap(_done_bytes: int) -> None:
+    def swap() -> None:
         if not (target / "old").is_symlink():
             (target / "old").rename(target.with_name("moved"))
             (target / "old").symlink_to("../private")
 
     with pytest.raises(PartialFailure) as caught:
-        export_with_delete(os_harness, target, progress=swap)
+        export_with_delete(os_harness, target, on_staged=swap)
     assert any(str(path).startswith("old") for path in caught.value.failures)
     assert list_paths(target.with_name("private")) == {"x"}
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from gossipcache.errors import NotPermitted
-from gossipcache.files.atomic_write import FileAttributes, OutputOptions
-from gossipcache.files.materialize import ContentFile, materialize_content
+from gossipcache.files.materialize import ContentFile, compare_output
+from gossipcache.files.output_options import FileAttributes, OutputOptions
 from gossipcache.model.results import FileChange
 from gossipcache.model.warnings import NOT_PRIVATE_WARNING
 from gossipcache.system.disk import OsDirHandle, OsDisk
@@ -21,13 +21,11 @@ PRIVATE = FileAttributes(private=True, mtime_ns=1_700_000_001_123_456_789)
 
 
 def export(path: Path, options: OutputOptions) -> tuple[list[FileChange], list[str]]:
-    changes: list[FileChange] = []
-    warnings: list[str] = []
     content = ContentFile(BytesFile(b"data"), 4, attributes=PRIVATE)
-    materialize_content(
-        OsDisk(), content, path, options, token="0", report=changes.append, warn=warnings.append
-    )
-    return changes, warnings
+    with compare_output(OsDisk(), content, path, options, token="0") as writer:
+        if not options.dry_run:
+            writer.write(content)
+        return list(writer.changes), writer.list_warnings()
 
 
 @pytest.fixture

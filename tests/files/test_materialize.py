@@ -16,8 +16,8 @@ from blake3 import blake3
 
 from gossipcache.errors import Conflict, GossipcacheError, IntegrityError
 from gossipcache.files import materialize
-from gossipcache.files.atomic_write import OutputOptions
-from gossipcache.files.materialize import ContentFile, materialize_content
+from gossipcache.files.materialize import ContentFile
+from gossipcache.files.output_options import OutputOptions
 from gossipcache.model.ids import TaskId
 from gossipcache.protocol.listing import (
     DirectoryEntry,
@@ -41,7 +41,7 @@ from tests.fakes.manifests import (
     manifest_for_ingest,
     random_content,
 )
-from tests.transfer.samples import StoreHarness, export_task, ingest_tree
+from tests.transfer.samples import StoreHarness, export_task, ingest_tree, write_content
 
 
 def make_tree(root: Path) -> None:
@@ -92,11 +92,9 @@ def test_directory_round_trip_preserves_content_modes_and_symlinks(
     content = os_harness.content(task_id)
     assert ingested.tree.digests == build_digest_tree(content).digests
     assert len(content) == ingested.size
-    target, done = Path(os_harness.root) / "out", list[int]()
-    export_task(os_harness, target, umask=0o020, progress=done.append)
+    target = Path(os_harness.root) / "out"
+    export_task(os_harness, target, umask=0o020)
     assert snapshot_tree(target) == snapshot_tree(tree_path)
-    assert done == sorted(done)
-    assert done[-1] == ingested.size
     assert (target / "sub").stat().st_mode & 0o777 == 0o757
     assert (target / "sub" / "run.sh").stat().st_mode & 0o777 == 0o757
     assert (target / "sub" / "nothing").stat().st_mode & 0o777 == 0o646
@@ -124,7 +122,7 @@ def test_export_frees_temporary_content_as_it_copies(
             is_temporary=True,
             leaf_size=ingested.leaf_size,
         )
-        materialize_content(os_harness.disk, content, target, OutputOptions(), token="t")
+        write_content(os_harness.disk, content, target, OutputOptions())
     assert snapshot_tree(target) == snapshot_tree(path)
     assert os.stat(data).st_blocks * 512 < 2**18
 
@@ -370,12 +368,12 @@ def test_concurrent_conflict_rolls_back_export(os_harness: StoreHarness, tree_pa
     (target / "sub").mkdir(parents=True)
     (target / "a file with spaces").write_bytes(b"mine")
 
-    def interfere(_done: int) -> None:
+    def interfere() -> None:
         (target / "sub" / "ünï").mkdir(exist_ok=True)
 
     before = snapshot_tree(target)
     with pytest.raises(Conflict, match="exists"):
-        export_task(os_harness, target, overwrite=True, progress=interfere)
+        export_task(os_harness, target, overwrite=True, on_staged=interfere)
     assert snapshot_tree(target) == before | {"sub/ünï": ("folder", "", False)}
     assert sorted(os.listdir(target)) == ["a file with spaces", "sub"]
 
@@ -388,13 +386,13 @@ def test_rollback_restores_replaced_files(os_harness: StoreHarness, tree_path: P
     first.write_bytes(b"mine")
     second.write_bytes(b"mine too")
 
-    def interfere(_done: int) -> None:
+    def interfere() -> None:
         if second.is_file():
             second.unlink()
             second.mkdir()
 
     with pytest.raises(Conflict, match="exists"):
-        export_task(os_harness, target, overwrite=True, progress=interfere)
+        export_task(os_harness, target, overwrite=True, on_staged=interfere)
     left = {"sub": ("folder", "", False), "sub/run.sh": ("folder", "", False)}
     assert snapshot_tree(target) == left | {first.name: ("file", b"mine", False)}
 
@@ -408,14 +406,14 @@ def test_symlink_swapped_for_directory_is_not_followed(
     (target / "sub").mkdir(parents=True)
     private.mkdir()
 
-    def swap(_done: int) -> None:
+    def swap() -> None:
         for folder in (target / ".gossipcache-t.part", target / "sub"):
             if not folder.is_symlink():
                 folder.rename(f"{folder} away")
                 folder.symlink_to("../private")
 
     with suppress(OSError, GossipcacheError):
-        export_task(os_harness, target, progress=swap)
+        export_task(os_harness, target, on_staged=swap)
     assert os.listdir(private) == []
 
 
@@ -426,11 +424,11 @@ def test_concurrent_exports_can_create_same_directory(
     target = Path(os_harness.root) / "out"
     target.mkdir()
 
-    def other_export(_done: int) -> None:
+    def other_export() -> None:
         (target / "sub").mkdir(exist_ok=True)
         (target / "sub" / "theirs").write_bytes(b"theirs")
 
-    export_task(os_harness, target, progress=other_export)
+    export_task(os_harness, target, on_staged=other_export)
     assert snapshot_tree(target) == snapshot_tree(tree_path) | {
         "sub/theirs": ("file", b"theirs", False)
     }
@@ -449,12 +447,12 @@ def test_concurrent_export_is_a_conflict_only_with_other_content(
         script = theirs / "sub/run.sh"
         script.write_bytes(script.read_bytes().upper())
 
-    def other_export(_done: int) -> None:
+    def other_export() -> None:
         if theirs.exists():
             theirs.rename(target)
 
     with nullcontext() if is_same else pytest.raises(Conflict):
-        export_task(os_harness, target, progress=other_export)
+        export_task(os_harness, target, on_staged=other_export)
     assert (snapshot_tree(target) == snapshot_tree(tree_path)) == is_same
 
 
@@ -579,7 +577,7 @@ def test_materialize_writes_nothing_when_content_is_edited_during_the_copy(
     cached.write_bytes(head + b"old")
     os.utime(cached, ns=(1, 1))
 
-    def edit(_done_bytes: int) -> None:
+    def edit() -> None:
         cached.write_bytes(head + b"new")
 
     with closing(OsDisk().open(cached, "read")) as file:
@@ -587,7 +585,5 @@ def test_materialize_writes_nothing_when_content_is_edited_during_the_copy(
             file, file.size(), len(head), is_tree, verified_mtime_ns=1, leaf_size=PIECE
         )
         with pytest.raises(IntegrityError):
-            materialize_content(
-                OsDisk(), content, target, OutputOptions(), token="token", progress=edit
-            )
+            write_content(OsDisk(), content, target, OutputOptions(), on_staged=edit)
     assert not target.exists()

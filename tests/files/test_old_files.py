@@ -6,7 +6,7 @@ import os
 from contextlib import closing
 from pathlib import Path
 
-from gossipcache.files.atomic_write import DEFAULT_ATTRIBUTES, OutputOptions
+from gossipcache.files.output_options import DEFAULT_ATTRIBUTES, OutputOptions
 from gossipcache.files.tree_update import TreeUpdate
 from gossipcache.protocol.listing import FileEntry, build_listing
 from gossipcache.system.disk import OsDisk

@@ -9,7 +9,7 @@ import pytest
 
 from gossipcache import send
 from gossipcache.errors import NotPermitted
-from gossipcache.files.atomic_write import OutputOptions
+from gossipcache.files.output_options import OutputOptions
 from gossipcache.files.tree_update import TreeUpdate
 from gossipcache.protocol.listing import SymlinkEntry, build_listing
 from gossipcache.system.disk import OsDisk

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from gossipcache.system.chunks import has_same_bytes, ignore_progress, write_sparse
+from gossipcache.system.chunks import has_same_bytes, write_sparse
 from gossipcache.system.disk import OsDisk
 
 MIB = 2**20
@@ -61,4 +61,4 @@ def test_has_same_bytes_detects_data_in_hole_of_other_file(
         source.truncate(7 + size)
         if modified:
             (file if modified == "file" else source).write_at(size // 2, b"x")
-        assert has_same_bytes(file, source, 7, size, ignore_progress) == (modified is None)
+        assert has_same_bytes(file, source, 7, size) == (modified is None)

@@ -109,8 +109,8 @@ class DeleteGuard:
 
     def _select_deletable(self, paths: Iterable[bytes]) -> list[str]:
         """Return the paths at or below which `delete` would not spare everything."""
-        from gossipcache.files.atomic_write import OutputOptions
         from gossipcache.files.leftovers import Leftovers
+        from gossipcache.files.output_options import OutputOptions
 
         deletable = []
         options = OutputOptions.from_request(self._request)

@@ -117,11 +117,13 @@ def build_fetch_request_without_link(request: ExportRequest) -> FetchRequest:
 @contextmanager
 def open_scratch_file_near(disk: Disk, target: PurePath, token: str) -> Iterator[DiskFile]:
     """Provide a temporary file on the disk of `target`, for the node to download to."""
-    from gossipcache.files.materialize import open_scratch_output
+    from gossipcache.files.atomic_write import StagedOutput, is_directory
+    from gossipcache.files.output_options import OutputOptions
 
+    directory = target if is_directory(disk, target) else target.parent
     with (
-        closing(open_scratch_output(disk, target, f"{token}-scratch")) as output,
-        closing(output.create_scratch_file()) as file,
+        closing(StagedOutput(disk, directory, OutputOptions(), token=f"{token}-scratch")) as output,
+        closing(output.staging_dirs.create_scratch_file()) as file,
     ):
         yield file
 

@@ -200,7 +200,7 @@ def export_in_place(
 
     This cannot be undone, so all content is fetched and verified first.
     """
-    from gossipcache.files.atomic_write import overwrite_in_place
+    from gossipcache.files.rename_transaction import overwrite_in_place
     from gossipcache.system.disk import OsFile
 
     path = request.path

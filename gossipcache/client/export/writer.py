@@ -223,8 +223,8 @@ def write_output(
     known: KnownFiles | None = None,
 ) -> ExportResult:
     """Write a fetched file to `request.path`. The caller sets the result's `seconds`."""
-    from gossipcache.files.atomic_write import OutputOptions
-    from gossipcache.files.materialize import ContentFile, materialize_content
+    from gossipcache.files.materialize import ContentFile, compare_output
+    from gossipcache.files.output_options import OutputOptions
 
     content = dataclasses.replace(
         ContentFile.from_fetch(result, file),
@@ -234,19 +234,10 @@ def write_output(
         known=known,
     )
     options = OutputOptions.from_request(request)
-    warnings: list[str] = []
-    changes: list[FileChange] = []
-    method = materialize_content(
-        disk,
-        content,
-        request.path,
-        options,
-        token=token,
-        link=result.may_link,
-        warn=warnings.append,
-        report=changes.append,
-    )
-    return describe_export(request, result, changes, warnings, method)
+    link = result.may_link
+    with compare_output(disk, content, request.path, options, token=token, link=link) as writer:
+        method = "copy" if options.dry_run else writer.write(content, link=link)
+        return describe_export(request, result, writer.changes, writer.list_warnings(), method)
 
 
 def describe_export(

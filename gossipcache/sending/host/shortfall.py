@@ -27,7 +27,7 @@ from gossipcache.files.tree_update import TreeUpdate
 from gossipcache.model.results import ChangeAction
 from gossipcache.protocol.listing import DirectoryEntry, FileEntry, Listing, SymlinkEntry
 from gossipcache.ssh.messages.send import Done, Prepare, Shortfall
-from gossipcache.system.chunks import has_same_bytes, ignore_progress
+from gossipcache.system.chunks import has_same_bytes
 from gossipcache.system.disk import MAX_FOLLOWED_SYMLINKS, OsDisk
 from gossipcache.system.filesystem import decode_path, get_parent_path
 
@@ -87,7 +87,7 @@ class ShortfallTracker:
     def _is_cut_short(self, position: int) -> bool:
         entry = self._update.listing.entries[position]
         assert isinstance(entry, FileEntry)
-        old = self._update.output.stat_committed(self._update.locate(entry.path))
+        old = self._update.comparison.stat_current(self._update.locate(entry.path))
         return old is not None and old.size > entry.size
 
     def compare_growing(self) -> None:
@@ -104,11 +104,11 @@ class ShortfallTracker:
         output, parts = self._update.output, self._update.locate(path)
         with (
             suppress(OSError, IntegrityError),
-            closing(OsDisk().open(output.locate_existing(parts), "read")) as old,
+            closing(OsDisk().open(output.comparison.locate_existing(parts), "read")) as old,
             closing(output.open_file(parts)) as new,
         ):
             size = old.size()
-            return size <= new.size() and has_same_bytes(old, new, 0, size, ignore_progress)
+            return size <= new.size() and has_same_bytes(old, new, 0, size)
         return False
 
     def _apply_rules(self) -> None:
@@ -127,7 +127,7 @@ class ShortfallTracker:
             self._refuse(set(update.cancel_deletion()))
 
     def _get_action(self, path: bytes) -> ChangeAction | None:
-        return self._update.output.get_action(self._update.locate(path))
+        return self._update.comparison.get_action(self._update.locate(path))
 
     def _refuse(self, paths: Set[bytes]) -> None:
         self._refused |= paths
@@ -135,7 +135,7 @@ class ShortfallTracker:
 
     def _find_new(self, paths: Iterable[bytes]) -> set[bytes]:
         update = self._update
-        return {path for path in paths if not update.output.stat_committed(update.locate(path))}
+        return {path for path in paths if not update.comparison.stat_current(update.locate(path))}
 
     def _get_paths(self, positions: Iterable[int]) -> set[bytes]:
         return {self._update.listing.entries[position].path for position in positions}

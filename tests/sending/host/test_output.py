@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from gossipcache import send
 from gossipcache.errors import Conflict, GossipcacheError, IntegrityError, NoSpace
 from gossipcache.files import known_files
-from gossipcache.files.atomic_write import StagedOutput
+from gossipcache.files.staging import StagedEntries
 from gossipcache.files.stat_cache import CLOCK_TICK_NS
 from gossipcache.protocol.listing import FileEntry, build_listing, encode_listing
 from gossipcache.sending.digest_cache import locate_digest_cache
@@ -79,8 +79,8 @@ def test_output_keeps_old_version_when_new_one_does_not_fit(
         raise NoSpace("the disk is full")
 
     before = describe(old_model)
-    monkeypatch.setattr(StagedOutput, "create_file", fill_disk)
-    monkeypatch.setattr(StagedOutput, "write_file", fill_disk)
+    monkeypatch.setattr(StagedEntries, "create_file", fill_disk)
+    monkeypatch.setattr(StagedEntries, "write_file", fill_disk)
     with open_output(old_model) as output:
         output.take_inventory()
         output.apply_plan(NEEDS_FILE)
@@ -94,7 +94,7 @@ def test_output_refuses_duplicate_when_its_original_is_edited_during_the_copy(
 ) -> None:
     digest, original = blake3(b"old").digest(), old_model / "file"
     entries = [FileEntry(path, 3, False, digest) for path in (b"model/file", b"model/twin")]
-    create_file = StagedOutput.create_file
+    create_file = StagedEntries.create_file
 
     def edit_and_create(*args: Any) -> Any:
         original.write_text("bad")
@@ -103,7 +103,7 @@ def test_output_refuses_duplicate_when_its_original_is_edited_during_the_copy(
     with open_output(old_model, encode_listing(build_listing(entries))) as output:
         output.take_inventory()
         output.apply_plan(replace(NEEDS_FILE, kept=(0,), needed=(1,)))
-        monkeypatch.setattr(StagedOutput, "create_file", edit_and_create)
+        monkeypatch.setattr(StagedEntries, "create_file", edit_and_create)
         with pytest.raises(Conflict):
             output.stage_copies({1: digest})
     assert not (old_model / "twin").exists()

@@ -13,7 +13,8 @@ import pytest
 
 from gossipcache.errors import NoSpace, ProtocolError, SourceChanged, UsageError
 from gossipcache.files import scan as ingest_tree_module
-from gossipcache.files.atomic_write import OutputOptions, StagedOutput
+from gossipcache.files.atomic_write import StagedOutput
+from gossipcache.files.output_options import OutputOptions
 from gossipcache.files.reserved_names import staging_dir_name
 from gossipcache.files.scan import scan_tree, serialize_tree
 from gossipcache.model.config import StoreConfig
@@ -131,8 +132,8 @@ def test_sockets_and_fifos_are_skipped_and_reported(
 def test_leftover_staging_directory_is_skipped(os_harness: StoreHarness, directory: Path) -> None:
     before, data, _ = ingest_directory(os_harness, directory)
     output = StagedOutput(os_harness.disk, directory, OutputOptions(), token="interrupted")
-    output.reserve_paths([(("model",), "file")])
-    output.create_file(("model",)).close()
+    output.comparison.reserve_paths([(("model",), "file")])
+    output.staged.create_file(("model",)).close()
     after, same, skipped = ingest_directory(os_harness, directory)
     assert skipped == [str(directory / staging_dir_name("interrupted"))]
     assert (after.digest, same) == (before.digest, data)

@@ -1,0 +1,113 @@
+"""Reach the entries below a directory through open handles, and never through a symlink."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import PurePath
+from typing import Literal
+
+from gossipcache.errors import Conflict
+from gossipcache.system.filesystem import (
+    DirHandle,
+    DiskFile,
+    FileId,
+    FileStat,
+    OpenMode,
+    RenameMode,
+)
+
+_MAX_OPEN_DIRS = 32
+
+PathParts = tuple[str, ...]
+"""The components of a path relative to the destination directory."""
+EntryKind = Literal["file", "directory", "link"]
+
+
+class DirHandleCache:
+    """An LRU cache of handles for the directories below a root.
+
+    Each directory is opened relative to its parent, without following symlinks. If one was replaced
+    since we first opened it, `Conflict` is raised.
+    """
+
+    def __init__(self, root: DirHandle, path: PurePath) -> None:
+        self._root = root
+        self.path = path
+        self._open: dict[PathParts, DirHandle] = {}
+        """The open handles, least recently used first."""
+        self._seen: dict[PathParts, tuple[FileId, int]] = {}
+        """The ID and owner of each directory. Inode numbers alone could be reused."""
+
+    def open(self, parts: PathParts) -> DirHandle:
+        """Open a directory and return its handle.
+
+        The handle stays valid until `_MAX_OPEN_DIRS` other directories have been opened.
+        """
+        cached = self._open.pop(parts, None)
+        if cached is not None:
+            self._open[parts] = cached
+            return cached
+        length = len(parts)
+        while length and parts[:length] not in self._open:
+            length -= 1
+        directory = self._root
+        if length:
+            directory = self._open[parts[:length]] = self._open.pop(parts[:length])
+        for end in range(length + 1, len(parts) + 1):
+            inner = directory.open_dir(parts[end - 1])
+            if end > length + 1:
+                directory.close()
+            directory = self._check_not_replaced(parts[:end], inner)
+        return self._add_to_cache(parts, directory) if parts else directory
+
+    def mkdir(self, parts: PathParts) -> DirHandle:
+        """Create a directory and return its handle."""
+        directory = self.open(parts[:-1]).make_dir(parts[-1])
+        return self._add_to_cache(parts, self._check_not_replaced(parts, directory))
+
+    def locate(self, parts: PathParts) -> PurePath:
+        """Return the full path of an entry. Unlike a handle, it can be redirected."""
+        return self.path.joinpath(*parts)
+
+    def stat(self, parts: PathParts) -> FileStat | None:
+        return self.open(parts[:-1]).stat(parts[-1])
+
+    def open_file(self, parts: PathParts, mode: OpenMode) -> DiskFile:
+        return self.open(parts[:-1]).open(parts[-1], mode)
+
+    def rename(self, old: PathParts, new: PathParts, mode: RenameMode) -> None:
+        self.open(old[:-1]).rename(old[-1], self.open(new[:-1]), new[-1], mode)
+
+    def remove(self, parts: PathParts) -> None:
+        self.open(parts[:-1]).remove(parts[-1])
+
+    def sync_entry(self, parts: PathParts, kind: str) -> None:
+        """Sync a file or directory to disk.
+
+        A symlink needs no sync of its own, because it is persisted with its directory entry.
+        """
+        if kind == "directory":
+            self.open(parts).sync()
+        elif kind == "file":
+            with closing(self.open_file(parts, "read")) as file:
+                file.sync()
+
+    def _check_not_replaced(self, parts: PathParts, directory: DirHandle) -> DirHandle:
+        file_stat = directory.stat()
+        found = ((0, 0), 0) if file_stat is None else (file_stat.file_id, file_stat.owner)
+        if self._seen.setdefault(parts, found) != found:
+            directory.close()
+            path = self.locate(parts)
+            raise Conflict(f"cannot write to {path}: another process replaced it", "try again")
+        return directory
+
+    def _add_to_cache(self, parts: PathParts, directory: DirHandle) -> DirHandle:
+        if len(self._open) == _MAX_OPEN_DIRS:
+            self._open.pop(next(iter(self._open))).close()
+        self._open[parts] = directory
+        return directory
+
+    def close(self) -> None:
+        for directory in (*self._open.values(), self._root):
+            directory.close()
+        self._open.clear()
