@@ -1,4 +1,13 @@
-"""The `Node` class, which is shared by the daemon, embedding applications and the simulator."""
+"""The `Node` class, which is shared by the daemon, embedding applications and the simulator.
+
+Four operations of an export bypass it. Only the daemon needs them, so its handlers call
+`services.updates` directly:
+
+- `write_outline` describes content, so that a client can compare it with an output.
+- `copy_ranges` copies the ranges that the output lacks.
+- `store_pieces` stores pieces that the output already has.
+- `reclaim_space` evicts for an output on the cache's disk.
+"""
 
 from __future__ import annotations
 
@@ -118,7 +127,7 @@ class Node:
 
         Raises:
             OSError: The listen address cannot be bound.
-            VersionUnsupported: The store was written by a newer version.
+            UnsupportedVersion: The store was written by a newer version.
         """
         run_in_worker = self._env.workers.run
         store = await run_in_worker(
