@@ -6,6 +6,7 @@ The node reads and writes only the descriptors that the client passes, never its
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable, Iterator
 from contextlib import AsyncExitStack, ExitStack, aclosing
 from dataclasses import dataclass
 from functools import partial
@@ -38,7 +39,7 @@ from gossipcache.protocol.listing import (
     build_listing,
     encode_listing,
 )
-from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.protocol.manifest import Manifest, SignedManifest
 from gossipcache.protocol.outline import Outline
 from gossipcache.protocol.tar import TaskByteRange
 from gossipcache.requests import (
@@ -114,13 +115,8 @@ class UpdateServer:
         encoded = encode_listing(listing)
         result = _describe_selection(reader, listing, len(encoded))
         blob_offsets = reader.locate_files(listing)
-        large = {(offset, size) for offset, size, is_file in manifest.segments if is_file}
-        keys = []
         located = listing.locate_files(result.listing_size, 0)
-        for (entry, start), offset in zip(located, blob_offsets, strict=True):
-            if (offset, entry.size) in large:
-                key = derive_segment_key(Segment(offset, entry.size, True), manifest.blob, tree)
-                keys.append((start, entry.size, key))
+        keys = tuple(_derive_segment_keys(manifest, tree, located, blob_offsets))
         blob = self.store.catalog.find_blob(signed.blob_id)
         is_digest_verified = blob is not None and manifest.digest in blob.digests
         needs_digest = requires_digest(request.task, signed) and not is_digest_verified
@@ -132,7 +128,7 @@ class UpdateServer:
         total_bytes = manifest.content_size
         return Outline(
             result=replace(
-                result, needs_check=True, verified_offsets=tuple(verified), segment_keys=tuple(keys)
+                result, needs_check=True, verified_offsets=tuple(verified), segment_keys=keys
             ),
             task=select_blob(signed),
             blob=manifest.blob,
@@ -250,6 +246,20 @@ class UpdateServer:
             f"cannot update to {reference.cid!r}: no machine that has all of it is reachable",
             "start a machine that has it, and run the same command again",
         )
+
+
+def _derive_segment_keys(
+    manifest: Manifest,
+    tree: DigestTree,
+    located: Iterable[tuple[FileEntry, int]],
+    blob_offsets: Iterable[int],
+) -> Iterator[tuple[int, int, bytes]]:
+    """Yield the start in the selection, the size and the key of each file that is a segment."""
+    large = {(offset, size) for offset, size, is_file in manifest.segments if is_file}
+    for (entry, start), offset in zip(located, blob_offsets, strict=True):
+        if (offset, entry.size) in large:
+            key = derive_segment_key(Segment(offset, entry.size, True), manifest.blob, tree)
+            yield start, entry.size, key
 
 
 def _select_files(reader: TaskReader, query: TaskQuery, path_filter: PathFilter) -> Listing:
