@@ -15,9 +15,8 @@ from gossipcache.errors import Conflict, GossipcacheError
 from gossipcache.files.dir_handles import DirHandleCache, PathParts
 from gossipcache.files.output_options import OutputOptions
 from gossipcache.system.chunks import CHUNK_BYTES, has_same_bytes, read_chunks
-from gossipcache.system.filesystem import Disk, DiskFile, FileStat
+from gossipcache.system.filesystem import RENAMEAT2_UNSUPPORTED_ERRNOS, Disk, DiskFile, FileStat
 
-_EXCHANGE_UNSUPPORTED_ERRNOS = frozenset((errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP))
 FILE_EXISTS_HINT = "add `overwrite=True` to replace it, or choose another output path"
 
 
@@ -43,16 +42,17 @@ class RenameTransaction:
 
     def move(self, staged: PathParts, target: PathParts) -> None:
         """Rename `staged` to `target`, merging directories. Raises `Conflict`."""
-        ours = self._dirs.stat(staged)
+        source, directory = self._dirs.open(staged[:-1]), self._dirs.open(target[:-1])
+        ours = source.stat(staged[-1])
         if ours is None:
             path = self._dirs.locate(staged)
             raise Conflict(f"temporary file {path} was removed by another process", "try again")
         self._our_inodes[target] = ours.inode
         with suppress(FileExistsError):
-            self._dirs.rename(staged, target, "new")
+            source.rename(staged[-1], directory, target[-1], "new")
             self._new[target] = None
             return
-        theirs = self._dirs.stat(target)
+        theirs = directory.stat(target[-1])
         if theirs is None:  # It was removed just after our rename failed.
             self.move(staged, target)
         elif ours.kind == theirs.kind == "directory":
@@ -90,7 +90,7 @@ class RenameTransaction:
         except OSError as error:
             if error.errno == errno.EBUSY:
                 self._mounted.append((staged, target))
-            elif error.errno in _EXCHANGE_UNSUPPORTED_ERRNOS:
+            elif error.errno in RENAMEAT2_UNSUPPORTED_ERRNOS:
                 self._dirs.rename(staged, target, "replace")
             else:
                 raise

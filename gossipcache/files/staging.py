@@ -17,12 +17,20 @@ from gossipcache.files.dir_handles import DirHandleCache, EntryKind, PathParts
 from gossipcache.files.output_modes import OutputModes
 from gossipcache.files.output_options import DEFAULT_ATTRIBUTES, FileAttributes
 from gossipcache.files.staging_dirs import STAGED_ENTRY_PREFIX, StagingDirs
-from gossipcache.system.filesystem import DirHandle, Disk, DiskFile, FileStat
+from gossipcache.system.filesystem import (
+    LINK_UNSUPPORTED_ERRNOS,
+    DirHandle,
+    Disk,
+    DiskFile,
+    FileStat,
+)
 
 if TYPE_CHECKING:
     from gossipcache.protocol.listing import FileEntry
 
 _MIN_BULK_SYNC_COUNT = 33
+_NO_LINK_ERRNOS = LINK_UNSUPPORTED_ERRNOS | {errno.EXDEV, errno.EACCES, errno.ENOENT}
+"""Errors from link(2) after which we fall back to copying."""
 
 
 class StagedEntries:
@@ -98,24 +106,30 @@ class StagedEntries:
         return True
 
     def hard_link(
-        self, existing: DiskFile, parts: PathParts, attributes: FileAttributes | None = None
-    ) -> None:
+        self, existing: DiskFile, parts: PathParts, attributes: FileAttributes | None
+    ) -> bool:
         """Stage a hard link to `existing`. With `attributes`, it becomes like any new file.
 
-        Raises `OSError` if the two are on different file systems, if the link cannot get the group
-        of its directory, or if it would be open to more users than the file that it replaces.
+        Return False if the two are on different file systems, if the link cannot get the group of
+        its directory, or if it would be open to more users than the file that it replaces.
         """
         old = self._replacing.get(parts)
-        # Without attributes, the link keeps the mode of the cached file.
-        if attributes is None and old and existing.stat().mode & ~old.mode & 0o066:
-            raise OSError(errno.EPERM, "the link would widen the file's mode")
-        directory, name = self._ensure_parent_dir(parts)
-        if attributes is not None:
-            directory.apply_inherited_access(existing, name)
-        directory.link(existing, name)
+        try:
+            # Without attributes, the link keeps the mode of the cached file.
+            if attributes is None and old and existing.stat().mode & ~old.mode & 0o066:
+                return False
+            directory, name = self._ensure_parent_dir(parts)
+            if attributes is not None:
+                directory.apply_inherited_access(existing, name)
+            directory.link(existing, name)
+        except OSError as error:
+            if error.errno not in _NO_LINK_ERRNOS:
+                raise
+            return False
         self.created[parts] = "file"
         if attributes is not None:
             self._record_file(parts, attributes)
+        return True
 
     def move_in(
         self, path: PurePath, file: DiskFile, parts: PathParts, attributes: FileAttributes
