@@ -13,6 +13,10 @@ COMMAND_PATTERN = rf"'gossipcache((?: (?:[^\s']+|{_QUOTED_WORD}))+)'"
 UPGRADE_HINT = "run 'gossipcache cluster add --upgrade' on the machine with the newest build"
 
 
+def has_command(hint: str) -> bool:
+    return "'gossipcache " in hint
+
+
 def format_command(command: str, *operands: str, tag: str = "", options: Sequence[str] = ()) -> str:
     """Format a command for a hint, for example `'gossipcache history -t v1 model'`.
 

@@ -14,7 +14,6 @@ from gossipcache.client.export.command import export, resolve_output
 from gossipcache.client.export.destination import is_regular_destination
 from gossipcache.client.warnings import warning_handler
 from gossipcache.errors import (
-    Conflict,
     GossipcacheError,
     NotPermitted,
     UnsupportedVersion,
@@ -23,7 +22,7 @@ from gossipcache.errors import (
 from gossipcache.home.directory import resolve_home
 from gossipcache.home.login_shell import check_no_hidden_node
 from gossipcache.home.system_node import has_system_node
-from gossipcache.model.hints import format_command
+from gossipcache.model.hints import format_command, has_command
 from gossipcache.model.results import ExportResult, Progress
 from gossipcache.requests import ExportRequest, PolicyRequest, StatusRequest
 from gossipcache.ssh.channel import SenderChannel
@@ -55,16 +54,14 @@ def _decode_path(_type: type, path: bytes) -> PurePath:
 
 def serve_export(channel: SenderChannel, message: Export) -> None:
     """Run the export, if this machine is a member of the sender's cluster."""
-    job = msgspec.msgpack.decode(message.job, type=ExportJob, strict=False, dec_hook=_decode_path)
+    job = msgspec.msgpack.decode(message.job, type=ExportJob, dec_hook=_decode_path)
     warning_handler.set(channel.warn)
     client = ControlClient(resolve_home(None))
     _check_member(client, job, message.host)
     try:
         result = _export(channel, client, job)
     except GossipcacheError as error:
-        # If the node does not start, such an error is about this machine's settings instead.
-        is_about_arguments = isinstance(error, Conflict | UsageError) and client.is_node_listening()
-        if not is_about_arguments:  # The user must run the hint's commands here.
+        if has_command(error.hint):  # The user would otherwise run it on the wrong machine.
             error.hint = f"on {message.host}: {error.hint}"
         raise
     for warning in result.warnings:
