@@ -32,6 +32,7 @@ from gossipcache.home.directory import Home
 from gossipcache.ssh.channel import EXIT_TIMEOUT_S
 from gossipcache.system.build import BUILDS_DIRECTORY
 from tests.admin.test_boot import CRONTAB_SCRIPT
+from tests.e2e.cluster import wait_until
 from tests.fakes.hosts import FakeHosts
 
 pytestmark = pytest.mark.slow
@@ -173,7 +174,12 @@ def test_add_starts_no_second_node_when_disk_is_not_mounted(lab: Lab) -> None:
 
 
 def test_status_says_how_to_forget_old_entry_of_reinstalled_host(lab: Lab) -> None:
+    def has_records(machine: str) -> bool:
+        return bool(json.loads(lab.run(machine, "--json", "status").stdout)["node"]["records"])
+
     lab.add("a", "b")
+    # Until `b` is on the ring, the loss of `a` would be the loss of the quorum.
+    wait_until(lambda: has_records("b"), "the last host stores records")
     stop_node(lab.homes["a"])
     lab.homes["a"].credentials_path.unlink()
     lab.homes["a"].key_path.unlink()
