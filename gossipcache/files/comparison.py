@@ -1,6 +1,7 @@
 """Compare an output with what its destination holds, and decide what is kept and what is written.
 
-This is the first step of `atomic_write`. It changes no existing entry.
+This is the first step of `atomic_write`. It changes no entry of the user, but may create staging
+directories, to learn early whether it can write.
 """
 
 from __future__ import annotations
@@ -40,6 +41,8 @@ class OutputComparison:
 
     Call `reserve_paths`, keep the entries that are right, and call `check_overwrite`. An existing
     entry of the wrong type is a conflict, unless `is_deletable` accepts its path.
+
+    `StagedEntries` reads `existing_dirs`, `reserved` and `replacing`, so they change only in place.
     """
 
     def __init__(

@@ -27,7 +27,7 @@ from gossipcache.errors import (
 from gossipcache.model.config import NodeConfig
 from gossipcache.model.ids import NodeId, TaskId, derive_task_id, format_task_name
 from gossipcache.model.results import ErrorReport, MemberInfo, NodeStatus, RingResult, RingShare
-from gossipcache.model.units import MAX_NAMES_IN_MESSAGE, format_count, format_truncated_list
+from gossipcache.model.units import format_count, format_truncated_list
 from gossipcache.model.version import __version__
 from gossipcache.model.warnings import NO_QUORUM_WARNING, OFFLINE_CAUSE
 from gossipcache.net.interface import Peer
@@ -130,16 +130,14 @@ class StatusReporter:
         conflicts = self.list_recent_conflicts()
         if conflicts:
             names = [format_task_name(name.cid, name.tag) for name in conflicts]
-            listed = format_truncated_list(names, MAX_NAMES_IN_MESSAGE)
+            listed = format_truncated_list(names)
             message = (
                 f"writes were kept under another tag, because their names had changed: {listed}"
             )
             hint = "export or delete them; 'gossipcache ls' lists them"
             problems.append(ErrorReport(Conflict.code, message, hint))
         if self.replay_failures:
-            listed = format_truncated_list(
-                list(self.replay_failures.values()), MAX_NAMES_IN_MESSAGE
-            )
+            listed = format_truncated_list(list(self.replay_failures.values()))
             message = f"cannot publish changes that only this machine has: {listed}"
             hint = "import them again, or drop each with 'gossipcache delete --local --force NAME'"
             problems.append(ErrorReport(Conflict.code, message, hint))
