@@ -270,8 +270,8 @@ def test_remove_first_can_be_repeated_after_interruption(
     (lab.output / "onnx/obsolete").touch(0o600)
     with monkeypatch.context() as patch:
         patch.setattr("gossipcache.client.export.update.fetch_content", interrupt)
-        with pytest.raises(KeyboardInterrupt):
-            lab.export(remove_first=True, delete=True)
+        with pytest.raises(KeyboardInterrupt):  # No export has written `onnx`, hence the force.
+            lab.export(remove_first=True, delete=True, force=True)
     assert [path.name for path in lab.output.rglob("*")] == ["onnx"]
     lab.export(remove_first=True, delete=True)
     assert lab.is_equal()
