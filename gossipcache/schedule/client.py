@@ -83,6 +83,7 @@ class HolderInfo:
 
     node_id: NodeId
     pieces: int
+    """Meaningless for a complete copy of an old version, whose size a scheduler may not know."""
     complete: bool
 
 

@@ -381,3 +381,19 @@ def test_stat_does_not_report_name_as_missing_when_all_other_members_are_dead() 
             await world.stat("n0", "absent")
 
     run_in_cluster(test, nodes=1, peers=1)
+
+
+@pytest.mark.slow
+def test_complete_copy_of_old_version_is_not_corrupt() -> None:
+    """After two replaces the schedulers lack its manifest, and report it as one piece."""
+
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "report", SIZE)
+        signed = get_current(world, "n0", "report").signed
+        holder = HolderInfo(signed.publisher, pieces=1, complete=True)
+        locator = world.node("n1").services.locator
+        [copy] = await locator.list_unavailable_copies(signed, [holder])
+        assert not copy.is_corrupt
+        assert not copy.is_partial
+
+    run_in_cluster(test)
