@@ -15,15 +15,16 @@ import socket
 import stat
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 from weakref import finalize
 
 from gossipcache.client.warnings import warning_handler
-from gossipcache.errors import NotPermitted, SourceChanged
+from gossipcache.errors import GossipcacheError, NotPermitted, SourceChanged
 from gossipcache.home.directory import SYSTEM_SOCKET, Home, short_socket_path
 from gossipcache.model.warnings import WARNING_HEADER
+from gossipcache.requests import HealthRequest
 from gossipcache.system.fd_passing import (
     MAX_FDS,
     get_peer_uid,
@@ -53,6 +54,9 @@ SEND_BUFFER_BYTES = 2**20
 """A large socket buffer lets the client keep sending while the node is busy."""
 MAX_COALESCED_CHUNK_BYTES = 64 * 1024
 """A chunk up to this size is joined with its framing, to send it in one system call."""
+HEALTH_CHECK_INTERVAL_S = 5.0
+"""After so much silence we ask whether the node is alive, and give it as long to answer."""
+HUNG_NODE_HINT = "if it stays that way, run 'gossipcache node restart'"
 
 
 class MalformedResponse(Exception):
@@ -145,7 +149,7 @@ class HttpConnection:
                     if time.monotonic() >= deadline:
                         raise
                     time.sleep(0.01)
-        self._reader = io.BufferedReader(_FdReceivingReader(sock, self.received_fds))
+        self._reader = io.BufferedReader(_FdReceivingReader(sock, self.received_fds, self._home))
 
     def _check_peer_uid(self) -> None:
         """Raise `NotPermitted` unless the connected node may be given this user's files.
@@ -311,21 +315,47 @@ class HttpConnection:
 
 
 class _FdReceivingReader(io.RawIOBase):
-    """A raw reader for a Unix socket that appends the descriptors it receives to `fds`."""
+    """A raw reader for the socket of `home` that appends the descriptors it receives to `fds`."""
 
-    def __init__(self, source: socket.socket, fds: list[int]) -> None:
+    def __init__(self, source: socket.socket, fds: list[int], home: Home) -> None:
         self._socket = source
         self._fds = fds
+        self._home = home
 
     def readable(self) -> bool:
         return True
 
     def readinto(self, buffer: WriteableBuffer) -> int:
+        if self._socket.gettimeout() is None:
+            self._warn_if_node_hangs()
         flags = socket.MSG_CMSG_CLOEXEC
         ancillary_bytes = measure_ancillary_bytes(MAX_FDS)
         count, ancillary, _, _ = self._socket.recvmsg_into([buffer], ancillary_bytes, flags)
         self._fds += unpack_fds(ancillary)
         return count
+
+    def _warn_if_node_hangs(self) -> None:
+        """Wait for data, or until we have warned. Silence alone may be a slow operation."""
+        poller = select.poll()
+        poller.register(self._socket, select.POLLIN)
+        while not poller.poll(1000 * HEALTH_CHECK_INTERVAL_S):
+            if _is_node_hung(self._home):
+                warn = warning_handler.get()
+                warn(f"waiting for this machine's node, which is not responding; {HUNG_NODE_HINT}")
+                return
+
+
+def _is_node_hung(home: Home) -> bool:
+    method, target = HealthRequest.route.split()
+    with closing(HttpConnection(home)) as connection:
+        try:
+            connection.connect(HEALTH_CHECK_INTERVAL_S)
+            connection.send_request(method, target, None, {}, HEALTH_CHECK_INTERVAL_S)
+        except TimeoutError:
+            return True
+        except (OSError, MalformedResponse, StaleConnection, GossipcacheError):
+            pass  # If the node has gone, the request that waits for it fails by itself.
+    return False
 
 
 class HttpResponse:

@@ -6,8 +6,10 @@ The stall logic itself is covered by `tests/transfer/download/test_core.py` and
 
 from __future__ import annotations
 
+import select
 import subprocess
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -15,7 +17,7 @@ import pytest
 from bench.netns import GOSSIPCACHE_COMMAND
 from gossipcache.cli.doctor import run_checks
 from gossipcache.errors import NodeUnreachable, TimedOut
-from tests.e2e.cluster import Cluster, Node, create_cluster, random_file
+from tests.e2e.cluster import LIMIT_S, Cluster, Node, create_cluster, random_file
 
 QUICK = {"GOSSIPCACHE_TRANSFER_NO_PROGRESS_TIMEOUT_S": "2"}
 
@@ -72,3 +74,24 @@ def test_import_from_idle_pipe_times_out(cluster: Cluster) -> None:
     command.append("--by-digest")
     with subprocess.Popen([*command, "--timeout", "1s"], stdin=subprocess.PIPE) as importing:
         assert importing.wait(10) == TimedOut.exit_code
+
+
+@pytest.mark.slow
+def test_commands_say_that_they_wait_when_own_node_is_frozen(tmp_path: Path) -> None:
+    commands = (["ls"], ["gc"], ["pin", "file"], ["export", "file", str(tmp_path / "out")])
+    with create_cluster(tmp_path) as cluster, ExitStack() as stack:
+        node = cluster.add()
+        node.import_file(random_file(tmp_path / "file", 10), "file")
+        node.freeze()
+        processes = []
+        for words in commands:
+            command = [*GOSSIPCACHE_COMMAND, "--home", str(node.home.path), *words]
+            process = stack.enter_context(subprocess.Popen(command, stderr=subprocess.PIPE))
+            stack.callback(process.kill)
+            processes.append(process)
+        for process in processes:
+            assert process.stderr is not None
+            assert select.select([process.stderr], [], [], LIMIT_S)[0], process.args
+            assert b"node restart" in process.stderr.readline()
+        node.thaw()
+        assert [process.wait(LIMIT_S) for process in processes] == [0] * len(commands)
