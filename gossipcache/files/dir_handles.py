@@ -9,6 +9,7 @@ from typing import Literal
 from gossipcache.errors import Conflict
 from gossipcache.system.filesystem import (
     DirHandle,
+    Disk,
     DiskFile,
     FileId,
     FileStat,
@@ -23,11 +24,17 @@ PathParts = tuple[str, ...]
 EntryKind = Literal["file", "directory", "link"]
 
 
+class DirectoryMoved(Conflict):
+    """Another process has moved, replaced or removed a directory since we opened it."""
+
+    default_hint = "try again"
+
+
 class DirHandleCache:
     """An LRU cache of handles for the directories below a root.
 
     Each directory is opened relative to its parent, without following symlinks. If one was replaced
-    since we first opened it, `Conflict` is raised.
+    since we first opened it, `DirectoryMoved` is raised.
     """
 
     def __init__(self, root: DirHandle, path: PurePath) -> None:
@@ -92,13 +99,25 @@ class DirHandleCache:
             with closing(self.open_file(parts, "read")) as file:
                 file.sync()
 
+    def check_not_moved(self, disk: Disk, parts: PathParts) -> None:
+        """Raise `DirectoryMoved` unless the path of a directory still leads to its handle."""
+        path = self.locate(parts)
+        try:
+            with closing(disk.open_dir(path)) as directory:
+                found, ours = directory.stat(), self.open(parts).stat()
+        except (FileNotFoundError, NotADirectoryError) as error:
+            raise _make_moved_error(path) from error
+        except OSError:  # The path may be too long, which is no obstacle to a handle.
+            return
+        if found is None or ours is None or found.file_id != ours.file_id:
+            raise _make_moved_error(path)
+
     def _check_not_replaced(self, parts: PathParts, directory: DirHandle) -> DirHandle:
         file_stat = directory.stat()
         found = ((0, 0), 0) if file_stat is None else (file_stat.file_id, file_stat.owner)
         if self._seen.setdefault(parts, found) != found:
             directory.close()
-            path = self.locate(parts)
-            raise Conflict(f"cannot write to {path}: another process replaced it", "try again")
+            raise _make_moved_error(self.locate(parts))
         return directory
 
     def _add_to_cache(self, parts: PathParts, directory: DirHandle) -> DirHandle:
@@ -107,7 +126,15 @@ class DirHandleCache:
         self._open[parts] = directory
         return directory
 
+    def close_subdirectories(self) -> None:
+        """Make `open` look up each name again. A handle follows a directory that is moved."""
+        while self._open:
+            self._open.popitem()[1].close()
+
     def close(self) -> None:
-        for directory in (*self._open.values(), self._root):
-            directory.close()
-        self._open.clear()
+        self.close_subdirectories()
+        self._root.close()
+
+
+def _make_moved_error(path: PurePath) -> DirectoryMoved:
+    return DirectoryMoved(f"cannot write to {path}: another process has moved or replaced it")
