@@ -1,4 +1,4 @@
-"""Tests for the ranks of a job, which all export the same content to the same path."""
+"""Tests for exports to the same path, such as those of the ranks of a job."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from gossipcache.client.api import ControlClient
 from gossipcache.client.export.command import build_export_request
 from gossipcache.client.export.turns import take_turn
 from gossipcache.errors import TimedOut
+from gossipcache.model.path_filter import ALL_PATHS, PathFilter
 from gossipcache.model.results import ExportResult, Progress
 from gossipcache.requests import TaskQuery
 from tests.embedded import EmbeddedDaemon
@@ -51,15 +52,18 @@ def test_only_one_rank_writes_and_all_return_with_a_whole_output(
     assert sorted(name for name in os.listdir(tmp_path) if "gossipcache" in name) == []
 
 
+@pytest.mark.parametrize(
+    ("rival", "path_filter"),
+    [("file", ALL_PATHS), ("other", ALL_PATHS), ("other", PathFilter(exclude=("logs",)))],
+)
 def test_wait_for_another_export_has_a_reason_and_an_end(
-    daemon: EmbeddedDaemon, tmp_path: Path
+    daemon: EmbeddedDaemon, tmp_path: Path, rival: str, path_filter: PathFilter
 ) -> None:
     daemon.cache.import_bytes(b"content", "file")
     output = tmp_path / "output"
     reports: list[Progress] = []
-    with take_turn(
-        ControlClient(daemon.home), build_export_request(TaskQuery("file"), str(output)), None
-    ):
+    request = build_export_request(TaskQuery(rival), str(output), path_filter=path_filter)
+    with take_turn(ControlClient(daemon.home), request, None):
         with pytest.raises(TimedOut):
             daemon.cache.export("file", output, timeout_s=0.9, progress=reports.append)
         daemon.cache.export("file", tmp_path / "other")
