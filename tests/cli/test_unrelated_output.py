@@ -175,7 +175,20 @@ def test_delete_refuses_foreign_directory_however_many_files_are_common(
 
 
 @pytest.mark.slow
-def test_export_does_not_vouch_for_another_name(daemon: EmbeddedDaemon, tmp_path: Path) -> None:
+def test_export_vouches_for_its_directories_when_next_checkpoint_has_another_name(
+    daemon: EmbeddedDaemon, tmp_path: Path
+) -> None:
+    output = tmp_path / "served"
+    for step in (100, 200):
+        publish(daemon, "config.json", f"global_step{step}/state", cid=f"run/step-{step}")
+        daemon.cache.export(f"run/step-{step}", output, delete=True)
+    assert set(os.listdir(output)) == {"config.json", "global_step200"}
+
+
+@pytest.mark.slow
+def test_export_of_another_name_does_not_vouch_for_foreign_directory(
+    daemon: EmbeddedDaemon, tmp_path: Path
+) -> None:
     output = fill(tmp_path / "output", "thesis/chapter")
     for cid in ("old", "new"):
         publish(daemon, "a", "b", "c", cid=cid)
