@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import shutil
+import subprocess
+import sys
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -255,3 +257,21 @@ def test_get_notices_rewrite_when_only_ctime_differs(tmp_path: Path) -> None:
     while path.stat().st_ctime_ns == old.st_ctime_ns:
         path.chmod(old.st_mode)
     assert get(tmp_path, write_file).read_text() == "content"
+
+
+def test_get_writes_nothing_when_python_has_replaced_its_bytecode(tmp_path: Path) -> None:
+    def import_module(path: Path) -> None:
+        subprocess.run([sys.executable, "-E", "-c", "import module"], cwd=path, check=True)
+
+    def write_package(path: Path) -> None:
+        path.mkdir()
+        (path / "module.py").touch()
+        import_module(path)
+        os.utime(path / "module.py", (0, 0))
+
+    path = get(tmp_path, write_package)
+    [bytecode] = path.rglob("*.pyc")
+    stale = bytecode.read_bytes()
+    import_module(path)
+    assert bytecode.read_bytes() != stale
+    assert get(tmp_path, refuse) == path
