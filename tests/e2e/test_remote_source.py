@@ -9,9 +9,10 @@ from pathlib import Path
 import pytest
 
 from bench.measure import MIB
-from bench.netns import Machine
+from bench.netns import COMMAND_TIMEOUT_S, GOSSIPCACHE_COMMAND, Machine
 from bench.ssh_hosts import SshNetwork, create_ssh_network
 from gossipcache.ssh.messages.send import HOST_PORT
+from tests.e2e.cluster import wait_until
 from tests.fakes.hosts import describe
 
 pytestmark = pytest.mark.slow
@@ -124,3 +125,23 @@ def test_tunnel_works_when_the_source_is_also_a_destination(machines: SshNetwork
 
     for host in (source, other):
         assert describe(host.directory / "copy/model") == describe(source.directory / "model")
+
+
+def test_copy_through_the_laptop_resumes_when_the_source_returns(machines: SshNetwork) -> None:
+    network, laptop, (source, other, _) = machines
+    network.block_traffic(other, source)
+    network.block_traffic(source, other)
+    network.limit_bandwidth(network.machines[1], 4 * MIB)
+    arguments = "send", f"{source.name}:model", "--to", f"{other.name}:copy"
+    process = laptop.start_process(*GOSSIPCACHE_COMMAND, *arguments)
+    wait_until(lambda: other.read_traffic().received_bytes > SIZE // 4, "the data flows")
+
+    network.unplug(source)
+    assert process.stdout is not None
+    assert any("reconnecting" in line for line in process.stdout)
+    network.remove_bandwidth_limit(network.machines[1])
+    network.plug(source)
+
+    output, _ = process.communicate(timeout=COMMAND_TIMEOUT_S)
+    assert process.returncode == 0, output
+    assert describe(other.directory / "copy/model") == describe(source.directory / "model")
