@@ -48,8 +48,15 @@ def test_unreadable_paths_fail_alone_and_are_not_deleted(
     hosts: FakeHosts, source: Path, flags: list[str]
 ) -> None:
     output = hosts.a / source.name
-    protected = ["file", "link", "parent/closed/b", "unlistable/b", "unsearchable/b"]
-    write_files(output, [*protected, "good", "parent/extra"], "old")
+    protected = [
+        "file",
+        "link",
+        "parent/closed/b",
+        "unlistable/b",
+        "unsearchable/b",
+        "parent/extra",
+    ]
+    write_files(output, [*protected, "good"], "old")
 
     destinations = "--hosts", "a,b", "--to", ".", "--rsh", hosts.rsh
     done = run_unprivileged("--json", "send", source, *destinations, "--delete", *flags)
@@ -59,17 +66,19 @@ def test_unreadable_paths_fail_alone_and_are_not_deleted(
     assert all(name in message for name in (*MODES, "link", socket.gethostname()))
     rows = json.loads(done.stdout)["hosts"]
     changes = [(row["added"], row["updated"], row["deleted"]) for row in rows]
-    assert changes == [(0, 1, 1), (1, 0, 0)]
+    assert changes == [(0, 1, 0), (1, 0, 0)]
     assert all((output / name).read_text() == "old" for name in protected)
     assert (output / "good").read_text() == ("old" if "--dry-run" in flags else "new")
 
 
-@pytest.mark.smoke
+@pytest.mark.parametrize("is_begun", [pytest.param(False, marks=pytest.mark.smoke), True])
 def test_unreadable_new_checkpoint_does_not_cost_the_old_one(
-    hosts: FakeHosts, tmp_path: Path
+    hosts: FakeHosts, tmp_path: Path, is_begun: bool
 ) -> None:
     write_files(tmp_path / "run", ["step-2/config", "step-2/weights"], "new")
     write_files(hosts.a / "run", ["step-1/config", "step-1/weights"], "old")
+    if is_begun:  # An earlier run has sent the start of the file.
+        write_files(hosts.a / "run", ["step-2/weights"], "n")
     (tmp_path / "run/step-2/weights").chmod(0)
     command = "send", tmp_path / "run", "--to", "a:", "--rsh", hosts.rsh, "--delete"
 
