@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 import shutil
+import time
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ from gossipcache.client.export.command import build_export_request
 from gossipcache.client.export.output_cache import OutputStatCache
 from gossipcache.errors import UsageError
 from gossipcache.files.reserved_names import staging_dir_name
+from gossipcache.files.stat_cache import CLOCK_TICK_NS
 from gossipcache.files.stat_cache_files import StatCacheFile
 from gossipcache.requests import TaskQuery
 from tests.cli.conftest import RunCli
@@ -212,3 +214,17 @@ def test_export_that_has_removed_old_files_does_not_vouch_for_foreign_directory(
     stat_cache.save()
 
     assert StatCacheFile(daemon.home, "export", output).load().foreign_paths == (b"thesis",)
+
+
+@pytest.mark.slow
+def test_export_of_another_name_does_not_vouch_for_directory_that_was_reused(
+    daemon: EmbeddedDaemon, tmp_path: Path
+) -> None:
+    output = tmp_path / "output"
+    for cid in ("old", "new"):
+        publish(daemon, f"data/{cid}", cid=cid)
+    daemon.cache.export("old", output)
+    time.sleep(CLOCK_TICK_NS / 10**9)
+    fill(output, "data/mine", "thesis/chapter")
+    with pytest.raises(UsageError):
+        daemon.cache.export("new", output, delete=True)

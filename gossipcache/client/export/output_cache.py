@@ -27,7 +27,7 @@ class OutputStatCache:
         self._name = os.fsencode(request.path.name)
         self._file = StatCacheFile(home, "export", request.path)
         self._saved = self._file.load()
-        self._guard = DeleteGuard(request, self._saved)
+        self._guard = DeleteGuard(request, self._file, self._saved)
         trusted = StatCache() if request.checksum else self._saved
         self.known = KnownFiles(trusted, time.time_ns, time.sleep)
 
