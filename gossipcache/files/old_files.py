@@ -37,8 +37,9 @@ class OldFiles:
         """Remove the files, and return their number.
 
         Even those that free nothing go, so that an interrupted commit cannot mix two versions.
-        A replacement still gets the permissions of the old file.
+        A replacement still gets the permissions of the old file. Raises `DirectoryMoved`.
         """
+        self._output.check_not_moved(self._stats)
         for parts in self._stats:
             with suppress(FileNotFoundError):
                 self._output.dirs.remove(parts)

@@ -6,6 +6,9 @@ import os
 from contextlib import closing
 from pathlib import Path
 
+import pytest
+
+from gossipcache.errors import Conflict
 from gossipcache.files.output_options import DEFAULT_ATTRIBUTES, OutputOptions
 from gossipcache.files.tree_update import TreeUpdate
 from gossipcache.protocol.listing import FileEntry, build_listing
@@ -38,3 +41,20 @@ def test_old_files_are_those_replaced_or_deleted_and_free_only_unshared_space(
         assert old_files.remove() == 5
 
     assert sorted(os.listdir(model)) == ["kept", "skipped"]
+
+
+def test_old_files_stay_when_the_output_has_been_moved(tmp_path: Path) -> None:
+    model, backup = tmp_path / "model", tmp_path / "backup"
+    model.mkdir()
+    (model / "weights").touch()
+    listing = build_listing([FileEntry(b"weights", SIZE, False, bytes(32))])
+    options = OutputOptions(overwrite=True)
+
+    with closing(
+        TreeUpdate(OsDisk(), model, (), listing, options, token="t", known=None)
+    ) as update:
+        model.rename(backup)
+        with pytest.raises(Conflict):
+            update.find_old_files().remove()
+
+    assert os.listdir(backup) == ["weights"]
