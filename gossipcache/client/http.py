@@ -56,7 +56,9 @@ MAX_COALESCED_CHUNK_BYTES = 64 * 1024
 """A chunk up to this size is joined with its framing, to send it in one system call."""
 HEALTH_CHECK_INTERVAL_S = 5.0
 """After so much silence we ask whether the node is alive, and give it as long to answer."""
-HUNG_NODE_HINT = "if it stays that way, run 'gossipcache node restart'"
+HUNG_NODE_HINT = (
+    "if it stays that way, run 'gossipcache node restart', or restart a system-wide node's service"
+)
 
 
 class MalformedResponse(Exception):
