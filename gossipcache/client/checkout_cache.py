@@ -136,7 +136,7 @@ class CheckoutCache:
             directory, last_get_ns = self.path / task_id / name, 0
             with suppress(FileNotFoundError):
                 last_get_ns = (directory / ".lock").stat().st_mtime_ns
-            is_complete = any(not entry.startswith(".") for entry in _list_directory(directory))
+            is_complete = _has_content(directory)
             checkouts.append(
                 Checkout(directory, task_id, match[1], int(match[2]), last_get_ns, is_complete)
             )
@@ -175,7 +175,7 @@ class CheckoutCache:
         for checkout in checkouts:
             directory = checkout.directory
             with suppress(GossipcacheError, OSError), _lock_checkout_directory(directory, 0):
-                if checkout.last_get_ns in (0, (directory / ".lock").stat().st_mtime_ns):
+                if not _is_used_since_scan(checkout):
                     # Rename first, so that `get` never finds a half-removed directory.
                     directory.rename(self.path / f"{_TRASH_PREFIX}{os.urandom(8).hex()}")
                     removed.append(checkout)
@@ -241,6 +241,16 @@ def _start_or_check_grace_period(marker: Path) -> bool:
             return _get_age_s(marker) >= ORPHAN_TTL_S
         _touch(marker)
     return False
+
+
+def _has_content(directory: Path) -> bool:
+    return any(not entry.startswith(".") for entry in _list_directory(directory))
+
+
+def _is_used_since_scan(checkout: Checkout) -> bool:
+    if not checkout.last_get_ns:  # It had no lock, perhaps because `get` was about to create one.
+        return not checkout.is_complete and _has_content(checkout.directory)
+    return checkout.last_get_ns != (checkout.directory / ".lock").stat().st_mtime_ns
 
 
 def _is_current(checkout: Checkout, store: StoreLookup) -> bool:
