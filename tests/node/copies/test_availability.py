@@ -120,6 +120,19 @@ def test_export_timeout_names_offline_holder() -> None:
 
 
 @pytest.mark.slow
+def test_read_timeout_names_offline_holder() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "report", SIZE)
+        await world.kill("n0")
+        await world.wait_converged(2)
+        with pytest.raises(TimedOut, match=r"n0 10.0.0.1:7100 \(offline"):
+            async with world.node("n1").open_reader(query("report"), timeout_s=5.0) as reader:
+                await reader.read(0, SIZE)
+
+    run_in_cluster(test)
+
+
+@pytest.mark.slow
 def test_export_succeeds_when_holder_clock_is_wrong() -> None:
     async def test(world: SimCluster) -> None:
         await FaultInjector(world).inject(ClockSkew(node="n0", by_s=-7200.0, for_s=FOREVER_S))
