@@ -236,8 +236,8 @@ class BackgroundCall:
     def is_done(self) -> bool:
         return not self._thread.is_alive()
 
-    def result(self) -> dict[str, Any]:
-        self._thread.join(LIMIT_S)
+    def result(self, timeout_s: float = LIMIT_S) -> dict[str, Any]:
+        self._thread.join(timeout_s)
         assert self.is_done, "it goes on for too long"
         if self._error is not None:
             raise self._error
@@ -281,12 +281,12 @@ def start_export(child: Node, cid: str, target: Path) -> BackgroundCall:
     return export
 
 
-def wait_until(condition: Callable[[], bool], what: str) -> None:
+def wait_until(condition: Callable[[], bool], what: str, timeout_s: float = LIMIT_S) -> None:
     """Poll until `condition` is true, backing off because each poll costs the nodes CPU time."""
     started = time.monotonic()
     while not condition():
         elapsed_s = time.monotonic() - started
-        assert elapsed_s < LIMIT_S, f"it never came true that {what}"
+        assert elapsed_s < timeout_s, f"it never came true that {what}"
         time.sleep(min(POLL_S + elapsed_s / 10, MAX_POLL_S))
 
 

@@ -36,8 +36,11 @@ class GatewayResponse:
 class GatewayClient:
     """An HTTP client for a node's gateway."""
 
-    def __init__(self, node: LocalNode, listener: str = "gateway") -> None:
+    def __init__(
+        self, node: LocalNode, listener: str = "gateway", *, timeout_s: float = LIMIT_S
+    ) -> None:
         self.node = node
+        self._timeout_s = timeout_s
         home = Home(node.home)
         wait_until(lambda: home.read_running_node() is not None, "the node has told its addresses")
         running = home.read_running_node()
@@ -52,7 +55,7 @@ class GatewayClient:
         headers: Mapping[str, str] | None = None,
     ) -> GatewayResponse:
         """Send a request, using chunked encoding if `body` is an iterator."""
-        connection = http.client.HTTPConnection(self.address, timeout=LIMIT_S)
+        connection = http.client.HTTPConnection(self.address, timeout=self._timeout_s)
         try:
             connection.request(method, path, body, dict(headers or {}))
             response = connection.getresponse()
