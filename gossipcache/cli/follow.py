@@ -8,6 +8,7 @@ import subprocess
 import time
 from contextlib import suppress
 from functools import partial
+from typing import Any
 
 import click
 from msgspec.structs import replace
@@ -18,6 +19,7 @@ from gossipcache.cli.options import (
     format_examples,
     global_options,
     no_start_option,
+    path_filter_options,
     request_options,
     task_argument,
 )
@@ -33,6 +35,7 @@ from gossipcache.errors import (
     PartialFailure,
     UsageError,
 )
+from gossipcache.model.path_filter import PathFilter
 from gossipcache.model.results import EntryVersion, ExportResult
 from gossipcache.model.units import format_utc
 from gossipcache.requests import ExportRequest, StatRequest, TaskQuery
@@ -59,10 +62,11 @@ TERMINATION_GRACE_S = 2
     metavar="CMD",
     help="Shell command to run for each version, with $NAME, $TAG, $VERSION and $DIGEST set.",
 )
+@path_filter_options
 @no_start_option
 @global_options
 def follow_command(
-    options: GlobalOptions, task: TaskQuery, target: str | None, command: str | None, **flags: bool
+    options: GlobalOptions, task: TaskQuery, target: str | None, command: str | None, **flags: Any
 ) -> int:
     """Keep a path up to date with a file or directory.
 
@@ -122,16 +126,18 @@ def warn_if_task_missing(options: GlobalOptions, client: ControlClient, task: Ta
 
 
 def _build_request(
-    task: TaskQuery, target: str | None, *, delete: bool, force: bool, remove_first: bool
+    task: TaskQuery, target: str | None, *, delete: bool, path_filter: PathFilter, **flags: bool
 ) -> ExportRequest | None:
     if target is None:
         if delete:
             raise click.UsageError("--delete requires PATH")
+        if path_filter.has_patterns:
+            raise click.UsageError("--include, --exclude and --exclude-from require PATH")
         return None
     if not target or is_stdout(target):
         raise click.UsageError(f"invalid output path: {target!r}")
     request = build_export_request(
-        task, target, overwrite=True, delete=delete, force=force, remove_first=remove_first
+        task, target, overwrite=True, delete=delete, path_filter=path_filter, **flags
     )
     # The first version may be hours away.
     check_spares_home(request)

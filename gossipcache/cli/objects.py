@@ -482,7 +482,7 @@ def _import_batch(
             return [error]
     from gossipcache.client.batches import import_files  # Its thread pool is slow to load.
 
-    results = import_files(client, requests)
+    results = import_files(client, requests, has_all_options=True)
     return [result.error or result.get() for result in results]
 
 

@@ -131,3 +131,8 @@ def _run_command(command: tuple[str, ...], output: Path) -> None:
             f"cannot create the file: {command[0]!r} {cause}",
             "nothing was imported; fix the command and try again",
         )
+    if not output.exists():
+        raise GossipcacheError(
+            f"cannot create the file: {command[0]!r} wrote nothing to the output path",
+            f"pass {{}} as an argument of its own, or write to ${OUTPUT_VARIABLE} in a script",
+        )

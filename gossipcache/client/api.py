@@ -18,6 +18,7 @@ from urllib.parse import quote, urlencode
 import msgspec
 
 from gossipcache.client.http import (
+    HUNG_NODE_HINT,
     ConnectionPool,
     HttpConnection,
     HttpResponse,
@@ -38,6 +39,7 @@ from gossipcache.errors import (
     TimedOut,
     UnsupportedVersion,
     UsageError,
+    advise_option,
     from_code,
 )
 from gossipcache.home.directory import Home
@@ -260,6 +262,14 @@ class ControlClient:
         A regular file is passed as a descriptor unless it is small, and anything else is streamed.
         Raises `UsageError` if the path does not exist.
         """
+        started = time.monotonic()
+        result = self._send_path(request, on_progress, path_filter)
+        # The node's time leaves out our scan, which is most of the work for many small files.
+        return msgspec.structs.replace(result, seconds=time.monotonic() - started)
+
+    def _send_path(
+        self, request: ImportRequest, on_progress: ProgressCallback | None, path_filter: PathFilter
+    ) -> ImportResult:
         source = ImportSource.from_path(str(request.path))
         path_filter.check_applicable(source.path, is_directory=source.is_directory)
         if source.is_directory:
@@ -284,8 +294,9 @@ class ControlClient:
             yield
         except NoSpace as error:
             if not (request.link or self.uses_system_node):
-                error.hint = (
-                    f"add `link=True` to import large files without copying them; {error.hint}"
+                advise_option(
+                    error,
+                    f"add `link=True` to import large files without copying them; {error.hint}",
                 )
             raise
 
@@ -503,7 +514,7 @@ def _map_connection_errors() -> Iterator[None]:
     try:
         yield
     except TimeoutError as error:
-        raise TimedOut("timed out waiting for the node to respond") from error
+        raise TimedOut("timed out waiting for the node to respond", HUNG_NODE_HINT) from error
     except (OSError, MalformedResponse, ValueError) as error:
         raise ConnectionLost(
             "lost the connection to the node",

@@ -29,6 +29,7 @@ from gossipcache.client.api import ControlClient
 from gossipcache.client.checkout_repair import repair_checkout, verify_checkout
 from gossipcache.errors import Conflict, GossipcacheError, NoSpace, TimedOut, from_os_error
 from gossipcache.home.directory import FileLock
+from gossipcache.model.hints import LONGER_TIMEOUT_HINT
 from gossipcache.model.ids import derive_task_id, is_hex_digest
 from gossipcache.model.results import StoreLookup
 from gossipcache.requests import MAX_BATCH_ENTRIES, LookupRequest, TaskQuery
@@ -285,7 +286,8 @@ def _lock_checkout_directory(directory: Path, timeout_s: float) -> Iterator[None
             if not lock.acquire(deadline - time.monotonic()):
                 raise TimedOut(
                     f"timed out after {timeout_s:g} s waiting for another process to finish"
-                    f" writing {directory}"
+                    f" writing {directory}",
+                    LONGER_TIMEOUT_HINT,
                 )
             if lock.refers_to(directory / ".lock"):  # Otherwise it was removed while we waited.
                 yield

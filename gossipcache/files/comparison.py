@@ -17,6 +17,7 @@ from gossipcache.errors import Conflict, UsageError
 from gossipcache.files.dir_handles import DirHandleCache, EntryKind, PathParts
 from gossipcache.files.output_modes import OutputModes, is_mode_consistent
 from gossipcache.files.output_options import FileAttributes, OutputOptions
+from gossipcache.files.rename_transaction import FILE_EXISTS_HINT
 from gossipcache.files.source_files import find_hub_file, resolve_and_stat, trace_symlink
 from gossipcache.files.staging_dirs import StagingDirs
 from gossipcache.model.units import format_truncated_list
@@ -119,10 +120,10 @@ class OutputComparison:
         self.reserved |= dict.fromkeys((*new, *existing))
         self.replacing |= existing
 
-    def check_overwrite(self, hint: str) -> None:
+    def check_overwrite(self) -> None:
         """Raise `Conflict` if a file that was not kept is in the way, and may not be replaced."""
         if self.replacing and not self._options.overwrite:
-            raise Conflict(self._describe_existing(list(self.replacing)), hint)
+            raise Conflict(self._describe_existing(list(self.replacing)), FILE_EXISTS_HINT)
 
     def check_writable(self, is_skipped: Callable[[PathParts], bool] = lambda _: False) -> None:
         """Raise `NotPermitted` if an entry that was not kept is in a read-only directory."""

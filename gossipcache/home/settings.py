@@ -195,8 +195,7 @@ def check_network_settings(settings: Settings, *, in_cluster: bool) -> None:
     if remote and own.is_loopback:
         raise UsageError(
             f"cannot join {remote[0]}: this node's address {own.host} is a loopback address",
-            "add `listen` with this machine's address, such as "
-            f"`listen='0.0.0.0:{remote[0].port}'`",
+            f"set listen to this machine's address, such as 0.0.0.0:{remote[0].port}",
         )
     _check_gateway_settings(settings)
     check_extras(settings)
@@ -210,12 +209,14 @@ def _check_gateway_settings(settings: Settings) -> None:
     if settings["gateway.tokens"] is None:
         raise NotPermitted(
             f"cannot serve the gateway on {gateway} without tokens: anyone could read the cache",
-            "pass a file of access tokens with `gateway.tokens`",
+            "first run 'gossipcache config set gateway.tokens FILE' with a file of access tokens",
         )
     if settings["gateway.cert"] is None and not settings["insecure_plaintext"]:
         raise NotPermitted(
             f"cannot serve the gateway on {gateway}: tokens and content would be sent unencrypted",
-            "enable TLS with `gateway.cert` and `gateway.key`, or pass `insecure_plaintext=True`",
+            "first enable TLS with 'gossipcache config set gateway.cert FILE' and"
+            " 'gossipcache config set gateway.key FILE',"
+            " or run 'gossipcache config set insecure_plaintext true'",
         )
 
 

@@ -22,6 +22,8 @@ class GossipcacheError(Exception):
     default_hint: ClassVar[str] = "run 'gossipcache status' and check the node's log"
     refusal: str | None = None
     """If another node has refused our handshake, its reason."""
+    basic_hint: str | None = None
+    """For a caller that lacks the option which `hint` advises; see `errors.advise_option`."""
 
     def __init__(self, message: str, hint: str | None = None) -> None:
         super().__init__(message)

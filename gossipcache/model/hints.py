@@ -10,6 +10,8 @@ _QUOTED_WORD = r"""'[^']*'(?:"'"'[^']*')*"""
 COMMAND_PATTERN = rf"'gossipcache((?: (?:[^\s']+|{_QUOTED_WORD}))+)'"
 """Matches a command in a hint. The group holds its arguments, each with a space before it."""
 
+LONGER_TIMEOUT_HINT = "try again, or increase `timeout_s`"
+"""Only for a timeout that the caller has chosen, because many commands have none."""
 UPGRADE_HINT = "run 'gossipcache cluster add --upgrade' on the machine with the newest build"
 
 

@@ -365,7 +365,7 @@ class HostConnection:
             return NotPermitted(
                 _LAUNCH_FAILURES[_UNSAFE_STATUS].format(cause=cause),
                 f"on {self.host}, make sure that you own it, and remove others' write access;"
-                " or choose another place with `install_dir`",
+                " or install gossipcache in another directory",
             )
         if status in _LAUNCH_FAILURES:
             return UnsupportedVersion(

@@ -11,7 +11,7 @@ from tests.cli.conftest import RunCli
 from tests.embedded import EmbeddedDaemon
 
 
-@pytest.mark.parametrize("argument", ["--delete", "-", "", "/missing/output"])
+@pytest.mark.parametrize("argument", ["--delete", "--exclude=x", "-", "", "/missing/output"])
 def test_follow_fails_before_waiting_when_path_is_unusable(run: RunCli, argument: str) -> None:
     assert run("follow", "--no-start", "x", argument).code == UsageError.exit_code
 

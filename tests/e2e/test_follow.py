@@ -211,3 +211,18 @@ def test_follow_warns_about_slow_command_and_ends_its_children(
         child.communicate(timeout=20)  # The pipes stay open while `sleep` lives.
     assert child.returncode == 130
     assert all(hook in warning for warning in warnings)
+
+
+def test_follow_keeps_what_it_excludes(tmp_path: Path) -> None:
+    for path in ("source/train.py", "clone/train.py", "clone/old.py", "clone/.git/HEAD"):
+        (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / path).write_text(path)
+    clone, seen = tmp_path / "clone", tmp_path / "seen"
+    with create_cluster(tmp_path / "nodes") as cluster:
+        here, there = cluster.start(2)
+        here.import_file(tmp_path / "source", "project")
+        options = "--delete", "--exclude", ".git", "--exec", f"touch {seen}"
+        with follow(there, "project", str(clone), *options):
+            wait_until(seen.exists, "it has written a version")
+    assert sorted(os.listdir(clone)) == [".git", "train.py"]
+    assert (clone / "train.py").read_text() == "source/train.py"

@@ -18,7 +18,7 @@ class OutputFile:
         self._output = StagedOutput(harness.disk, target.parent, options, token="1234")
         try:
             self._output.comparison.reserve_paths([((target.name,), "file")])
-            self._output.comparison.check_overwrite("")
+            self._output.comparison.check_overwrite()
             self._file = self._output.staged.create_file((target.name,))
         except BaseException:
             self._output.close()

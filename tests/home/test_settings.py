@@ -233,7 +233,7 @@ def test_host_name_starting_with_127_is_not_loopback() -> None:
 def test_remote_seed_is_rejected_when_listening_on_loopback(seed: str) -> None:
     with pytest.raises(UsageError, match=r"127\.0\.0\.1.*loopback") as caught:
         check_network_settings(load(join=[seed]), in_cluster=True)
-    assert "`listen='0.0.0.0:7101'`" in caught.value.hint
+    assert "0.0.0.0:7101" in caught.value.hint
     tunnel = load(join=["10.0.0.1:7101"], advertise="10.0.0.2:7101")
     check_network_settings(tunnel, in_cluster=True)
     check_network_settings(load(join=["127.0.0.1:7101"]), in_cluster=True)

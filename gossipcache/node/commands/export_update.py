@@ -16,7 +16,7 @@ import trio
 from msgspec.structs import replace
 
 from gossipcache.errors import NodeUnreachable, NotFound, TimedOut, UsageError
-from gossipcache.model.hints import format_command
+from gossipcache.model.hints import LONGER_TIMEOUT_HINT, format_command
 from gossipcache.model.path_filter import PathFilter
 from gossipcache.model.results import FetchResult, RangesResult
 from gossipcache.node.commands.read import ReaderFactory, TaskReader
@@ -185,7 +185,9 @@ class UpdateServer:
                     await self._copy_range(blob, part, file, file_offset, tracker)
         if scope.cancelled_caught:
             cause = tracker.describe_wait()
-            raise TimedOut(f"cannot export {request.task.cid!r}: timed out{cause}")
+            raise TimedOut(
+                f"cannot export {request.task.cid!r}: timed out{cause}", LONGER_TIMEOUT_HINT
+            )
         return RangesResult(self.members.describe_download_sources(blob.tracker))
 
     async def _copy_range(

@@ -432,7 +432,7 @@ def test_delete_suggests_local_deletion_when_peer_is_read_only() -> None:
         await read_content(world, "n1", "report")
         with pytest.raises(NotPermitted) as refusal:
             await world.delete("n1", "report")
-        assert "`local=True`" in refusal.value.hint
+        assert "'gossipcache delete --local report'" in refusal.value.hint
         await world.delete("n1", "report", local=True)
         await trio.sleep(3)  # Its files are removed in the background.
         assert list_usage(world, "n1") == []
