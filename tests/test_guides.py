@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import sys
 from contextlib import closing
 from pathlib import Path
@@ -26,6 +27,8 @@ TUTORIAL = (ROOT / "docs/tutorial.md").read_text()
 GUIDE = (ROOT / "docs/how-to/small-lab.md").read_text()
 SEND_GUIDE = (ROOT / "docs/how-to/send-to-hosts.md").read_text()
 UNINSTALL_GUIDE = (ROOT / "docs/how-to/uninstall.md").read_text()
+[MOVE_SCRIPT] = find_blocks(GUIDE, "sh")
+DEFAULT_HOME = ".local/share/gossipcache"
 MIB = 2**20
 
 
@@ -70,15 +73,24 @@ def test_small_lab_guide_prints_documented_output(tmp_path: Path) -> None:
                 path = "me/model/resolve/main/model.safetensors"
                 assert machines.read_gateway(step.machine, path) == weights[: 5 * MIB]
                 continue
+            if step.command.startswith("mkdir "):  # The disk is wiped.
+                [cache] = tmp_path.glob(f"{step.machine}/{DEFAULT_HOME}/host-*")
+                machines.run(step.machine, "gossipcache node stop")
+                shutil.rmtree(cache.resolve())
+                machines.run(step.machine, step.command.rpartition(" ")[0] + f" {cache.resolve()}")
+                continue
             if "cluster forget" in step.command:
                 machines.run(step.command.split()[-1], "gossipcache node stop")
-            machines.check(step)
+            if "store.quota_bytes" in step.command:
+                machines.run(step.machine, MOVE_SCRIPT.replace("=/mnt", "=~/mnt"))
+            for command in re.findall("run: (rm .*)", "\n".join(machines.check(step))):
+                machines.run(step.machine, command)
         # The model outlives the machines that were forgotten or left.
         machines.run("gpu4", "gossipcache export chatbot")
         assert not list(tmp_path.glob("gpu2/**/*gossipcache-[0-9]*"))
         assert not (tmp_path / "gpu2/.local/share/gossipcache").exists()
-    for machine in ("gpu1", "gpu3", "gpu4"):
-        assert list(tmp_path.glob(f"{machine}/data/*/store"))
+    for disk in ("gpu1/data", "gpu3/data", "gpu4/mnt"):
+        assert list(tmp_path.glob(f"{disk}/*/store"))
     assert (tmp_path / "gpu4/chatbot/model.safetensors").read_bytes() == weights
     assert (tmp_path / "gpu4/chatbot/generation_config.json").exists()
 

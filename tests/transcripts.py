@@ -145,11 +145,12 @@ class Machines:
         # On loopback, a warning and its hint say that other machines cannot use the token.
         return [line for line in output if "loopback" not in line and "--listen" not in line]
 
-    def check(self, step: Step) -> None:
-        """Run a step, and compare its output unless the page leaves that out."""
+    def check(self, step: Step) -> list[str]:
+        """Run a step, and return its output. Compare that, unless the page leaves it out."""
         output = self.run(step.machine, step.command)
         if step.output:
             assert normalize(output) == normalize(step.output), (step.command, output)
+        return output
 
     def close(self) -> None:
         for machine in self._addresses:

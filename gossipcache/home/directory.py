@@ -12,6 +12,7 @@ import json
 import os
 import pwd
 import re
+import shlex
 import stat
 import time
 from collections.abc import Iterable, Iterator
@@ -44,6 +45,7 @@ from gossipcache.home.host import (
     identify_process,
     is_on_network_file_system,
 )
+from gossipcache.model.hints import format_command
 from gossipcache.model.ids import DNS_PREFIX, Address, is_ip_address
 from gossipcache.system.fork_safety import close_in_forked_children, fork_lock, get_fork_count
 
@@ -191,14 +193,35 @@ class Home:
             self._write_version()
 
     def check_available(self) -> None:
-        """Raise `NodeUnreachable` if the path leads through a dangling symlink."""
+        """Raise `NodeUnreachable` if the path leads through a dangling symlink.
+
+        We never create its target. If the disk is only late, that would hide the node's files.
+        """
         existing = _find_existing_ancestor(str(self.path))
-        if not os.path.exists(existing):
-            raise NodeUnreachable(
-                f"cannot use the home directory {self.path}:"
-                f" {os.path.realpath(existing)} is unavailable",
-                _MOUNT_HINT,
-            )
+        if os.path.exists(existing):
+            return
+        target = os.path.realpath(existing)
+        name = os.uname().nodename.partition(".")[0]
+        raise NodeUnreachable(
+            f"cannot use the home directory {self.path}: {target} is unavailable",
+            f"check that its disk is mounted; if it was wiped, run 'mkdir -p -m 700"
+            f" {shlex.quote(target)}' on {name}; if that was a member, also run"
+            f" {format_command('cluster forget', name)} on another member, and then"
+            f" {format_command('cluster add', name)} there",
+        )
+
+    def list_own_paths(self) -> list[Path]:
+        """Return what to remove to free all of the node's files, and none of another node's.
+
+        The hosts that mount our `$HOME` have their homes inside the default one.
+        """
+        entries = sorted(self.path.iterdir())
+        paths = [entry for entry in entries if not entry.name.startswith(_PER_HOST_PREFIX)]
+        if paths == entries:
+            paths = [self.path, self.path.resolve()] if self.path.is_symlink() else [self.path]
+        if self.checkouts_link_path.exists():
+            paths.append(self.checkouts_link_path.resolve())
+        return paths
 
     def _write_version(self) -> None:
         try:
