@@ -9,8 +9,9 @@ from __future__ import annotations
 import errno
 import io
 import os
+import re
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from glob import has_magic
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -26,7 +27,14 @@ from gossipcache.client.cache import Cache
 from gossipcache.client.file import EntryWriter
 from gossipcache.client.prefix_delete import require_complete
 from gossipcache.client.warnings import warning_handler
-from gossipcache.errors import Conflict, EntryNotFound, NoSpace, NotPermitted
+from gossipcache.errors import (
+    Conflict,
+    EntryNotFound,
+    NoSpace,
+    NotPermitted,
+    WrongType,
+    use_basic_hints,
+)
 from gossipcache.model.ids import normalize_cid
 from gossipcache.model.results import ClusterEntry, ImportResult, StatResult
 
@@ -34,6 +42,7 @@ if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
 BUFFER_BYTES = 2**20
+_TAG_HINT = "put a tag into the path, as in gossipcache://NAME?tag=v1"
 
 
 class _CopyStep(NamedTuple):
@@ -63,6 +72,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         copies: int | None = None,
         **options: Any,
     ) -> None:
+        _refuse_tag(options)
         super().__init__(**options)
         self._cache = Cache(home, start=start)
         self._whole = whole
@@ -75,8 +85,9 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         stripped = super()._strip_protocol(path)
         return stripped.lstrip("/") if isinstance(stripped, str) else stripped
 
-    def ls(self, path: str, detail: bool = True, **_options: Any) -> list[Any]:
+    def ls(self, path: str, detail: bool = True, **options: Any) -> list[Any]:
         """List the children of `path`, which is a directory entry or a prefix of names."""
+        _refuse_tag(options)
         path = self._strip_protocol(path)
         base, tag = _split_tag(path)
         parent = f"{path}/" if path else ""
@@ -106,8 +117,9 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
             return [entries[child] for child in children]
         return [parent + child for child in children]
 
-    def info(self, path: str, **_options: Any) -> dict[str, Any]:
+    def info(self, path: str, **options: Any) -> dict[str, Any]:
         """Return the size, type, digest, ETag and mtime of `path`, or raise `FileNotFoundError`."""
+        _refuse_tag(options)
         path = self._strip_protocol(path)
         name, tag = _split_tag(path)
         try:
@@ -117,8 +129,9 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
                 raise
             return _build_prefix_info(path)
 
-    def exists(self, path: str, **_options: Any) -> bool:
+    def exists(self, path: str, **options: Any) -> bool:
         """Return whether `path` exists. Unlike the base class, raise if we cannot find out."""
+        _refuse_tag(options)
         try:
             self.info(path)
         except FileNotFoundError:
@@ -126,9 +139,10 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         return True
 
     def cat_file(
-        self, path: str, start: int | None = None, end: int | None = None, **_options: Any
+        self, path: str, start: int | None = None, end: int | None = None, **options: Any
     ) -> bytes:
         """Return the bytes `[start, end)`. Negative offsets count from the end."""
+        _refuse_tag(options)
         if (start or 0) < 0 or (end or 0) < 0:
             # Use a single open file, so that the size and the data come from the same version.
             with self._open(self._strip_protocol(path)) as file, _translate_errors(path):
@@ -155,9 +169,10 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         rpath: str,
         callback: Callback = DEFAULT_CALLBACK,
         mode: str = "overwrite",
-        **_options: Any,
+        **options: Any,
     ) -> None:
         """Import the local file `lpath` as `rpath`. See `pipe_file` for `mode`."""
+        _refuse_tag(options)
         if os.path.isdir(lpath):
             return  # fsspec calls us again for each file in it.
         open_mode, size = _to_open_mode(mode), os.path.getsize(lpath)
@@ -178,6 +193,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         self, rpath: str, lpath: Any = None, callback: Callback = DEFAULT_CALLBACK, **options: Any
     ) -> None:
         """Download the file `rpath`. If `lpath` is a path, this is an export."""
+        _refuse_tag(options)
         if not isinstance(lpath, str | os.PathLike) or self.isdir(rpath):
             super().get_file(rpath, lpath, callback, **options)
             return
@@ -208,8 +224,9 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
                     raise ValueError(f"cannot download {source!r}: it would be outside {root!r}")
         super().get(sources, targets, callback=callback, **options)
 
-    def cp_file(self, path1: str, path2: str, **_options: Any) -> None:
+    def cp_file(self, path1: str, path2: str, **options: Any) -> None:
         """Copy the file `path1` to the name `path2`."""
+        _refuse_tag(options)
         self.copy([path1], [path2])
 
     def copy(
@@ -219,13 +236,14 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         recursive: bool = False,
         maxdepth: int | None = None,
         on_error: str | None = None,
-        **_options: Any,
+        **options: Any,
     ) -> None:
         """Copy what `path1` matches. Only files that are copied out of a directory are read.
 
         Files that have disappeared are skipped if `on_error` is "ignore", which is the default for
         a recursive copy.
         """
+        _refuse_tag(options)
         on_error = on_error or ("ignore" if recursive else "raise")
         ignored = () if on_error == "raise" else (FileNotFoundError,)
         paths = self._pair_paths(path1, path2, recursive, maxdepth, self.isdir)
@@ -248,12 +266,13 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         path2: Any,
         recursive: bool = False,
         maxdepth: int | None = None,
-        **_options: Any,
+        **options: Any,
     ) -> None:
         """Rename the entries that `path1` matches. Only a pattern needs `recursive`.
 
         The base class copies and then deletes `path1`, including anything that it did not copy.
         """
+        _refuse_tag(options)
         if self._strip_protocol(path1) == self._strip_protocol(path2):
             return
         if not isinstance(path1, list):
@@ -440,13 +459,33 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
             expanded |= set(super().expand_path(others, recursive, maxdepth, **options))
         return sorted(expanded)
 
+    def glob(self, path: str, maxdepth: int | None = None, **options: Any) -> Any:
+        """Return the paths that match the pattern `path`, among the names that have its tag."""
+        pattern, tag = _split_tag(self._strip_protocol(path))
+        if not tag:
+            return super().glob(path, maxdepth, **options)
+        is_detailed = options.pop("detail", False)
+        if has_magic(pattern):
+            root = re.split(r"[*?[]", pattern)[0].rpartition("/")[0]
+            directory = _TaggedDirectory(self, root, tag)
+            rest = pattern.removeprefix(root).lstrip("/")
+            if path.replace(_join_tag("", tag), "").endswith("/"):  # Only directories match.
+                rest += "/"
+            matches = directory.glob(rest, maxdepth, detail=True, **options)
+            infos = [info | {"name": directory.prefix + name} for name, info in matches.items()]
+        else:
+            infos = [self.info(path)] if self.exists(path, **options) else []
+        found = {info["name"]: info for info in infos}
+        return found if is_detailed else list(found)
+
     def _is_pattern(self, path: str) -> bool:
         """Return whether `path` has wildcards other than `?tag=`, and is not an existing name."""
         return has_magic(path.replace("?tag=", "")) and not self.exists(path)
 
     def _open(
-        self, path: str, mode: str = "rb", autocommit: bool = True, **_options: Any
+        self, path: str, mode: str = "rb", autocommit: bool = True, **options: Any
     ) -> io.BufferedIOBase:
+        _refuse_tag(options)
         name, tag = _split_tag(path)
         if mode in ("wb", "xb"):
             is_exclusive = mode == "xb"
@@ -494,6 +533,22 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         return {task.name.removeprefix(prefix): task for task in tasks if task.tag == tag}
 
 
+class _TaggedDirectory(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no types
+    """The paths below `root?tag=TAG`, without that prefix, whose `?` would be a wildcard."""
+
+    cachable = False
+
+    def __init__(self, files: CacheFileSystem, root: str, tag: str) -> None:
+        super().__init__()
+        self._files = files
+        self.prefix = f"{_join_tag(root, tag)}/"
+
+    def ls(self, path: str, detail: bool = True, **options: Any) -> list[dict[str, Any]]:
+        infos = self._files.ls(self.prefix + path, **options)
+        children = (info for info in infos if info["name"].startswith(self.prefix))
+        return [info | {"name": info["name"].removeprefix(self.prefix)} for info in children]
+
+
 class _FileWriter(EntryWriter):
     """An `EntryWriter` that raises the built-in exceptions."""
 
@@ -518,6 +573,12 @@ class _FileWriter(EntryWriter):
             if self._request.replace or error.code != Conflict.code:
                 raise
             raise FileExistsError(errno.EEXIST, error.message, self.name) from error
+
+
+def _refuse_tag(options: Mapping[str, object]) -> None:
+    """Raise `WrongType`. fsspec ignores unknown arguments, so a write would hit another entry."""
+    if "tag" in options:
+        raise WrongType("invalid argument: tag", _TAG_HINT)
 
 
 def _log_warnings(result: ImportResult) -> None:
@@ -560,8 +621,10 @@ def _translate_errors(path: str) -> Iterator[None]:
     an `OSError` as a missing path.
     """
     try:
-        yield
+        with use_basic_hints():
+            yield
     except EntryNotFound as error:
+        error.hint = f"run 'gossipcache ls' to list the names; {_TAG_HINT}"
         raise FileNotFoundError(errno.ENOENT, str(error), path) from error
     except NotPermitted as error:
         raise PermissionError(errno.EACCES, str(error), path) from error
@@ -575,7 +638,7 @@ def _join_tag(name: str, tag: str) -> str:
 
 def _split_tag(path: str) -> tuple[str, str]:
     """Split `NAME?tag=TAG/MEMBER` into `NAME/MEMBER` and the tag."""
-    name, separator, rest = path.partition("?tag=")
+    name, _, rest = path.partition("?tag=")
     name = normalize_cid(name)  # Callers compare it with the names that the node lists.
     tag, _, member = rest.partition("/")
-    return (f"{name}/{member}" if member else name), unquote(tag) if separator else ""
+    return "/".join(filter(None, (name, member))), unquote(tag)

@@ -5,9 +5,11 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+import fsspec
 import pytest
 from fsspec.implementations.cached import WholeFileCacheFileSystem
 from fsspec.implementations.local import LocalFileSystem
@@ -15,7 +17,7 @@ from fsspec.tests import abstract
 
 from gossipcache.client.api import ControlClient
 from gossipcache.client.fsspec import CacheFileSystem
-from gossipcache.errors import NodeUnreachable, TimedOut
+from gossipcache.errors import NodeUnreachable, TimedOut, WrongType
 from gossipcache.home.directory import Home
 from gossipcache.requests import InviteRequest
 from gossipcache.testing import LocalNode, cluster
@@ -60,7 +62,7 @@ def test_written_file_can_be_read_back_by_name_and_tag(files: Any, node: LocalNo
         assert file.readlines() == [b"x,y\n", b"1,2\n"]
     assert files.cat_file("tables/a.csv?tag=v1", 4, -3) == b"1"
     assert not files.exists("tables/a.csv"), "the tag is part of the name"
-    with pytest.raises(FileNotFoundError, match="`tag='v1'`"):
+    with pytest.raises(FileNotFoundError, match=r"has tag v1\n.*\?tag="):
         files.open("tables/a.csv")
 
 
@@ -537,3 +539,57 @@ class TestAbstractSuite(
 def test_abstract_suite_includes_every_fsspec_test_class() -> None:
     classes = {value for name, value in vars(abstract).items() if name.endswith("Tests")}
     assert classes <= set(TestAbstractSuite.__bases__)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "pattern",
+    ["*", "d/*", "d/?", "d/*/", "d/*/[bc]", "d/**/c", "**/b", "d/set/*", "d/a", "d/a/*", "no/*"],
+)
+def test_pattern_matches_the_same_names_with_and_without_a_tag(
+    tree: Any, node: LocalNode, pattern: str
+) -> None:
+    def describe(path: str) -> tuple[str, object]:
+        return path.replace("?tag=v1", "").strip("/"), tree.isdir(path) or tree.cat(path)
+
+    expected = sorted(map(describe, tree.glob(pattern)))
+    for task in node.list():
+        node.move(task.name, task.name, to_tag="v1")
+    tree.pipe({"d/z": b"untagged", "d/y?tag=v2": b"other"})
+    assert sorted(map(describe, tree.glob(f"gossipcache://{pattern}?tag=v1"))) == expected
+
+
+@pytest.mark.slow
+def test_tagged_pattern_works_in_each_operation(
+    files: Any, node: LocalNode, tmp_path: Path
+) -> None:
+    files.pipe({"d/a.csv?tag=v1": b"a", "d/b.csv?tag=v1": b"b", "d/a.csv": b"untagged"})
+    for urls in ("gossipcache://d/*.csv?tag=v1", [f"gossipcache://d/{n}.csv?tag=v1" for n in "ab"]):
+        with fsspec.open_files(urls, home=str(node.home)) as opened:
+            assert [file.read() for file in opened] == [b"a", b"b"]
+    files.get("d/*.csv?tag=v1", f"{tmp_path}/")
+    assert sorted(os.listdir(tmp_path)) == ["a.csv", "b.csv"]
+    files.copy("d/*.csv?tag=v1", "e?tag=v2/")
+    files.rm("d/*?tag=v1")
+    names = [(task.name, task.tag) for task in node.list()]
+    assert names == [("d/a.csv", ""), ("e/a.csv", "v2"), ("e/b.csv", "v2")]
+
+
+@pytest.mark.slow
+def test_tag_argument_is_refused(files: Any, node: LocalNode, tmp_path: Path) -> None:
+    files.pipe({"a": b"kept", "b": b"other"})
+    (tmp_path / "new").write_text("new")
+    calls = [
+        partial(fsspec.open, "gossipcache://a", "wb", home=str(node.home)),
+        partial(files.open, "a", "wb"),
+        partial(files.pipe, "a", b"new"),
+        partial(files.put, str(tmp_path / "new"), "a"),
+        partial(files.get, "a", str(tmp_path / "new")),
+        *(partial(method, "b", "a") for method in (files.copy, files.cp_file, files.mv)),
+        *(partial(method, "a") for method in (files.cat, files.info, files.exists, files.ls)),
+        partial(files.glob, "*"),
+    ]
+    for call in calls:
+        with pytest.raises(WrongType, match=r"\?tag="):
+            call(tag="v1")
+    assert files.cat("a") == b"kept"
