@@ -93,7 +93,7 @@ $(VENV)/.installed-clients: $(VENV)/.installed-dev
 		"boto3==$$($(BIN)/python -c 'import botocore; print(botocore.__version__)')"
 	! command -v micromamba || micromamba create --quiet --yes --prefix $(VENV)/clients \
 		--channel conda-forge awscli bazel=7 buildah ccache minio-client 'ollama=*=cpu*' podman \
-		rclone restic s5cmd seaweedfs skopeo
+		rclone restic s5cmd sccache seaweedfs skopeo
 	# vLLM's S3 loader imports PyTorch, for which pip would download gigabytes of CUDA libraries.
 	! command -v micromamba || { micromamba create --quiet --yes --prefix $(STREAMER) \
 		--channel conda-forge python=3.12 pip pytorch-cpu && \

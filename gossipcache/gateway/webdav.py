@@ -174,12 +174,13 @@ def _build_response_headers(exchange: Exchange, info: PathInfo) -> Headers | Non
 
 
 def _format_propfind_entry(entry: PathInfo) -> str:
+    # sccache becomes read-only if a directory lacks this.
+    properties = f"<D:getlastmodified>{entry.last_modified}</D:getlastmodified>"
     if entry.is_directory:
-        properties = "<D:resourcetype><D:collection/></D:resourcetype>"
+        properties += "<D:resourcetype><D:collection/></D:resourcetype>"
     else:
-        properties = (
+        properties += (
             f"<D:resourcetype/><D:getcontentlength>{entry.size}</D:getcontentlength>"
-            f"<D:getlastmodified>{entry.last_modified}</D:getlastmodified>"
             f"<D:getetag>{escape(entry.etag)}</D:getetag>"
         )
         # A single control character would make the whole XML document invalid.

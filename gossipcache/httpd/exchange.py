@@ -110,6 +110,7 @@ class Exchange:
         # Descriptors that arrive later belong to the next, pipelined request.
         self._fds, connection.fds = connection.fds, []
         self.body_done = trio.Event()
+        self.is_disconnected = False
         self.response_started = False
         self.is_ndjson = False
         """Whether the response is line-based, so that its last line can still report an error."""
@@ -259,6 +260,7 @@ class Exchange:
         """Call `cancel` if the client disconnects after sending its request."""
         await self.body_done.wait()
         if await self._connection.read_ahead() == b"":
+            self.is_disconnected = True
             cancel()
 
     async def discard_body(self) -> None:

@@ -197,6 +197,8 @@ class HttpServer:
             is_local_user = exchange.request.user is not None
             await self._on_error(exchange, convert_exception(error, is_for_owner=is_local_user))
         except BaseException:  # Cancelled, possibly wrapped in a group by a nursery.
+            if exchange.is_disconnected:
+                raise
             stopping = Interrupted(
                 "the node is shutting down", "run 'gossipcache node start', then try again"
             )

@@ -115,6 +115,25 @@ def test_ccache(gateways: Gateways, tmp_path: Path) -> None:
         assert stats["remote_storage_hit"] == str(number)
 
 
+def test_sccache(gateways: Gateways, tmp_path: Path) -> None:
+    if shutil.which("gcc") is None:
+        pytest.skip("gcc is not installed")
+    source = tmp_path / "a.c"
+    source.write_text("int f(void) { return 1; }\n")
+    for number, gateway in enumerate(gateways):
+        environment = {
+            "SCCACHE_SERVER_UDS": str(tmp_path / f"{number}.sock"),
+            "SCCACHE_WEBDAV_ENDPOINT": f"http://{gateway.address}/cache/build-cache/sccache",
+        }
+        run("sccache", "--start-server", **environment)
+        try:
+            run("sccache", "gcc", "-c", source, "-o", tmp_path / "a.o", **environment)
+            shown = run("sccache", "--show-stats", "--stats-format=json", **environment)
+        finally:
+            run("sccache", "--stop-server", **environment)
+        assert sum(json.loads(shown)["stats"]["cache_hits"]["counts"].values()) == number
+
+
 def test_bazel(gateways: Gateways, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Requires Bazel 7 or 8, because version 9 needs internet access for its first build."""
     monkeypatch.chdir(tmp_path)
@@ -360,6 +379,17 @@ def test_hf_downloads_imported_directory(
     assert_same_tree(files, tmp_path / "got")
 
 
+def test_hf_cache_verify_rejects_imported_directory(
+    gateways: Gateways, files: Path, tmp_path: Path
+) -> None:
+    """The reference names this limit."""
+    gateways[0].node.import_file(files, "team/verified")
+    environment = build_hub_environment(gateways[1], tmp_path)
+    run("hf", "download", "team/verified", **environment)
+    with pytest.raises(AssertionError, match=r"(?i)checksum"):
+        run("hf", "cache", "verify", "team/verified", **environment)
+
+
 def test_hf_upload_fails_with_import_command(
     gateways: Gateways, files: Path, tmp_path: Path
 ) -> None:
@@ -425,6 +455,27 @@ def test_aws_downloads_imported_directory(
     one.node.import_file(files, "imported/model")
     run("aws", "--endpoint-url", s3_endpoint(two), "s3", "sync", "s3://imported/model", tmp_path)
     assert_same_tree(files, tmp_path)
+
+
+def test_aws_sync_updates_file_of_the_same_size_with_exact_timestamps(
+    signed_gateways: Gateways, tmp_path: Path
+) -> None:
+    one, two = signed_gateways
+    sync = "aws", "--endpoint-url", s3_endpoint(two), "s3", "sync", "--exact-timestamps"
+    for content in (b"old", b"new"):
+        one.node.import_bytes(content, "weights/shard", replace=True)
+        run(*sync, "s3://weights", tmp_path)
+        assert (tmp_path / "shard").read_bytes() == content
+
+
+def test_aws_sync_works_after_the_command_in_its_hint(
+    signed_gateways: Gateways, files: Path
+) -> None:
+    sync = "aws", "--endpoint-url", s3_endpoint(signed_gateways[0]), "s3", "sync", files, "s3://new"
+    with pytest.raises(AssertionError, match="NoSuchBucket") as refusal:
+        run(*sync)
+    run(*str(refusal.value).split("`")[1].split())
+    run(*sync)
 
 
 def test_rclone(signed_gateways: Gateways, files: Path, tmp_path: Path) -> None:

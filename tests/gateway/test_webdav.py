@@ -10,6 +10,7 @@ from contextlib import closing
 
 import pytest
 
+from gossipcache.testing import cluster
 from tests.gateway.conftest import GatewayClient
 
 Gateways = tuple[GatewayClient, GatewayClient]
@@ -133,6 +134,7 @@ def test_webdav_propfind_mkcol_and_options(gateways: Gateways) -> None:
     assert folder.status == 207
     assert folder.body.count(b"<D:response>") == 3
     assert folder.body.count(b"<D:collection/>") == 2
+    assert folder.body.count(b"<D:getlastmodified>") == 3
     file = two("PROPFIND", "/cache/dav/file", headers={"Depth": "0"})
     assert b"<D:getcontentlength>4</D:getcontentlength>" in file.body
     assert two("PROPFIND", "/cache/dav/none").status == 404
@@ -224,3 +226,19 @@ def test_move_keeps_file_when_it_leaves_build_cache(gateways: Gateways) -> None:
     assert moved.status == 201
     assert one.node.stat("releases/app").expires_at is None
     assert one("GET", "/cache/build-cache/app").status == 404
+
+
+@pytest.mark.slow
+def test_node_does_not_report_a_shutdown_when_client_hangs_up() -> None:
+    with cluster(nodes=2, settings={"gateway.listen": "127.0.0.1:0"}) as (holder, reader):
+        holder.import_bytes(os.urandom(2**23), "large")
+        # The response then waits for a piece, where only a cancellation can end it.
+        holder.client.call("PUT", "/v1/limits", body={"upload_rate": "1MiB/s"})
+        gateway = GatewayClient(reader)
+        with closing(http.client.HTTPConnection(gateway.address)) as connection:
+            connection.request("GET", "/cache/large")
+            with connection.getresponse() as response:
+                assert response.read(1)
+        holder.client.call("PUT", "/v1/limits", body={"upload_rate": "none"})
+        assert gateway("GET", "/cache/large").status == 200
+        assert "shutting down" not in (reader.home / "node.log").read_text()

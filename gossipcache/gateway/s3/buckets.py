@@ -53,19 +53,21 @@ class BucketStore:
         if not await self._has_marker(bucket):
             await self._put_marker(bucket)
 
-    async def delete(self, bucket: str) -> None:
+    async def delete(self, request: S3Request) -> None:
         """Delete an empty bucket and its multipart uploads."""
+        bucket = request.bucket
         if await self.paths.has_entries(f"{bucket}/"):
             raise S3Error(409, "BucketNotEmpty", f"bucket {bucket} is not empty")
         marker = TaskQuery(_build_marker_cid(bucket))
         if not await self.objects.delete(DeleteRequest(marker)) and not _is_confined_to(bucket):
-            raise _make_no_such_bucket_error(bucket)
+            raise _make_no_such_bucket_error(request)
         await delete_uploads(self.objects, f"{bucket}/")
 
-    async def check_exists(self, bucket: str) -> None:
+    async def check_exists(self, request: S3Request) -> None:
         """Raise `S3Error` unless the bucket has a marker or an object."""
+        bucket = request.bucket
         if not await self._has_marker(bucket) and not await self.paths.has_entries(f"{bucket}/"):
-            raise _make_no_such_bucket_error(bucket)
+            raise _make_no_such_bucket_error(request)
 
     async def retain(self, bucket: str) -> None:
         """Make a bucket outlive its last object. Call this before deleting objects.
@@ -111,15 +113,15 @@ class BucketHandlers:
         await request.exchange.respond(200, b"", [("location", f"/{request.bucket}")])
 
     async def delete_bucket(self, request: S3Request) -> None:
-        await self.buckets.delete(request.bucket)
+        await self.buckets.delete(request)
         await request.exchange.respond(204)
 
     async def head_bucket(self, request: S3Request) -> None:
-        await self.buckets.check_exists(request.bucket)
+        await self.buckets.check_exists(request)
         await request.exchange.respond(200)
 
     async def get_location(self, request: S3Request) -> None:
-        await self.buckets.check_exists(request.bucket)
+        await self.buckets.check_exists(request)
         await send_document(request.exchange, "LocationConstraint")
 
     async def get_versioning(self, request: S3Request) -> None:
@@ -181,7 +183,7 @@ class BucketHandlers:
             limit,
         )
         if not entries:
-            await self.buckets.check_exists(request.bucket)
+            await self.buckets.check_exists(request)
         last = entries[-1].path.removeprefix(base) if is_truncated else None
         fields = format_fields(
             Name=request.bucket,
@@ -215,6 +217,8 @@ def _is_confined_to(bucket: str) -> bool:
     return current_token.get().prefix.startswith(f"{bucket}/")
 
 
-def _make_no_such_bucket_error(bucket: str) -> S3Error:
-    hint = f"create it with `aws s3 mb s3://{bucket}`"
+def _make_no_such_bucket_error(request: S3Request) -> S3Error:
+    bucket, gateway = request.bucket, request.exchange.request.base_url or "GATEWAY"
+    # Without the endpoint, the command would create the bucket at Amazon.
+    hint = f"create it with `aws --endpoint-url {gateway}/s3 s3 mb s3://{bucket}`"
     return S3Error(404, "NoSuchBucket", f"no such bucket: {bucket!r}", hint)

@@ -81,3 +81,9 @@ def test_list_buckets_paginates_within_prefix(gateways: Gateways) -> None:
     second = two("GET", f"{url}&continuation-token={token}")
     assert xml_texts(first, "Name") == ["paged-a", "paged-b"]
     assert (xml_texts(second, "Name"), xml_texts(second, "ContinuationToken")) == (["paged-c"], [])
+
+
+def test_hint_for_missing_bucket_names_the_gateway(gateways: Gateways) -> None:
+    one, _ = gateways
+    [message] = xml_texts(one("GET", "/s3/missing"), "Message")
+    assert f"--endpoint-url http://{one.address}/s3 " in message
