@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
 BUFFER_BYTES = 2**20
+_TAG_PATTERN = r"\?tag=[^/]*"
 _TAG_HINT = "put a tag into the path, as in gossipcache://NAME?tag=v1"
 
 
@@ -84,6 +85,11 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         """Strip leading slashes too, because some libraries add one."""
         stripped = super()._strip_protocol(path)
         return stripped.lstrip("/") if isinstance(stripped, str) else stripped
+
+    @classmethod
+    def _parent(cls, path: str) -> str:
+        name, tag = _split_tag(cls._strip_protocol(path))
+        return _join_tag(name.rpartition("/")[0], tag)
 
     def ls(self, path: str, detail: bool = True, **options: Any) -> list[Any]:
         """List the children of `path`, which is a directory entry or a prefix of names."""
@@ -162,6 +168,10 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         """Write `value` to `path`. Of concurrent calls with `mode="create"`, only one succeeds."""
         with self.open(path, _to_open_mode(mode), **options) as file:
             file.write(value)
+
+    def put(self, lpath: Any, rpath: Any, *arguments: Any, **options: Any) -> None:
+        """Import local files, each under a name of its own."""
+        super().put(lpath, _move_slash_behind_tag(rpath), *arguments, **options)
 
     def put_file(
         self,
@@ -311,12 +321,12 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         These are the rules of the base class's `copy` and `get`, which misplace files if the source
         has no parent directory, or has a `?tag=` that they take for a pattern.
         """
-        source, target = stringify_path(source), stringify_path(target)
+        source, target = (_move_slash_behind_tag(stringify_path(path)) for path in (source, target))
         if isinstance(source, list) and isinstance(target, list):
             return source, target
         paths = self.expand_path(source, recursive, maxdepth)
         if not isinstance(source, str):
-            return paths, other_paths(paths, target, flatten=True)
+            return paths, other_paths(_remove_tags(paths), target, flatten=True)
         skips_directories = not recursive or maxdepth is not None
         selected = [path for path in paths if not (skips_directories and self.isdir(path))]
         if not selected:
@@ -327,7 +337,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
             paths, keeps_name = selected, len(selected) == 1
         else:
             keeps_name = not source.endswith("/") and (target.endswith("/") or is_directory(target))
-        targets = other_paths([f"/{path}" for path in paths], target, exists=keeps_name)
+        targets = other_paths(_remove_tags(paths), target, exists=keeps_name)
         target_by_path = dict(zip(paths, targets, strict=True))
         return selected, [target_by_path[path] for path in selected]
 
@@ -461,21 +471,17 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
 
     def glob(self, path: str, maxdepth: int | None = None, **options: Any) -> Any:
         """Return the paths that match the pattern `path`, among the names that have its tag."""
-        pattern, tag = _split_tag(self._strip_protocol(path))
+        _, tag = _split_tag(path)
         if not tag:
             return super().glob(path, maxdepth, **options)
         is_detailed = options.pop("detail", False)
-        if has_magic(pattern):
-            root = re.split(r"[*?[]", pattern)[0].rpartition("/")[0]
-            directory = _TaggedDirectory(self, root, tag)
-            rest = pattern.removeprefix(root).lstrip("/")
-            if path.replace(_join_tag("", tag), "").endswith("/"):  # Only directories match.
-                rest += "/"
-            matches = directory.glob(rest, maxdepth, detail=True, **options)
-            infos = [info | {"name": directory.prefix + name} for name, info in matches.items()]
-        else:
-            infos = [self.info(path)] if self.exists(path, **options) else []
-        found = {info["name"]: info for info in infos}
+        pattern = re.sub(_TAG_PATTERN, "", _move_slash_behind_tag(path))
+        matches = _TaggedNames(self, tag).glob(pattern, maxdepth, detail=True, **options)
+        found = {}
+        for name, info in matches.items():
+            # The tag comes last, or pyarrow would take `DIRECTORY?tag=v1` for a partition.
+            match = _join_tag(name, tag)
+            found[match] = info | {"name": match}
         return found if is_detailed else list(found)
 
     def _is_pattern(self, path: str) -> bool:
@@ -533,20 +539,27 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         return {task.name.removeprefix(prefix): task for task in tasks if task.tag == tag}
 
 
-class _TaggedDirectory(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no types
-    """The paths below `root?tag=TAG`, without that prefix, whose `?` would be a wildcard."""
+class _TaggedNames(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no types
+    """The names with one tag, under paths that lack it. `glob` takes its `?` for a wildcard."""
 
+    protocol = CacheFileSystem.protocol
     cachable = False
+    _strip_protocol = CacheFileSystem._strip_protocol
 
-    def __init__(self, files: CacheFileSystem, root: str, tag: str) -> None:
+    def __init__(self, files: CacheFileSystem, tag: str) -> None:
         super().__init__()
         self._files = files
-        self.prefix = f"{_join_tag(root, tag)}/"
+        self._tag = tag
 
     def ls(self, path: str, detail: bool = True, **options: Any) -> list[dict[str, Any]]:
-        infos = self._files.ls(self.prefix + path, **options)
-        children = (info for info in infos if info["name"].startswith(self.prefix))
-        return [info | {"name": info["name"].removeprefix(self.prefix)} for info in children]
+        infos = self._files.ls(_join_tag(path, self._tag), **options)
+        return [info | {"name": _split_tag(info["name"])[0]} for info in infos]
+
+    def info(self, path: str, **options: Any) -> dict[str, Any]:
+        return self._files.info(_join_tag(path, self._tag), **options) | {"name": path}
+
+    def exists(self, path: str, **options: Any) -> bool:
+        return self._files.exists(_join_tag(path, self._tag), **options)
 
 
 class _FileWriter(EntryWriter):
@@ -632,6 +645,16 @@ def _translate_errors(path: str) -> Iterator[None]:
         raise OSError(errno.ENOSPC, str(error), path) from error
 
 
+def _move_slash_behind_tag(path: Any) -> Any:
+    """Spell `DIRECTORY/?tag=v1` so that fsspec sees the slash. A list stays as it is."""
+    return re.sub(rf"/({_TAG_PATTERN})$", r"\1/", path) if isinstance(path, str) else path
+
+
+def _remove_tags(paths: list[str]) -> list[str]:
+    """Return the names as absolute paths. A copy gets the tag of its destination."""
+    return [f"/{_split_tag(path)[0]}" for path in paths]
+
+
 def _join_tag(name: str, tag: str) -> str:
     return f"{name}?tag={quote(tag, safe='')}" if tag else name
 
@@ -639,6 +662,6 @@ def _join_tag(name: str, tag: str) -> str:
 def _split_tag(path: str) -> tuple[str, str]:
     """Split `NAME?tag=TAG/MEMBER` into `NAME/MEMBER` and the tag."""
     name, _, rest = path.partition("?tag=")
-    name = normalize_cid(name)  # Callers compare it with the names that the node lists.
+    name = normalize_cid(name.rstrip("/"))  # Callers compare it with the names that the node lists.
     tag, _, member = rest.partition("/")
     return "/".join(filter(None, (name, member))), unquote(tag)

@@ -567,6 +567,7 @@ def test_tagged_pattern_works_in_each_operation(
     for urls in ("gossipcache://d/*.csv?tag=v1", [f"gossipcache://d/{n}.csv?tag=v1" for n in "ab"]):
         with fsspec.open_files(urls, home=str(node.home)) as opened:
             assert [file.read() for file in opened] == [b"a", b"b"]
+    assert files.glob("d/a.*?tag=v1") == ["d/a.csv?tag=v1"]
     files.get("d/*.csv?tag=v1", f"{tmp_path}/")
     assert sorted(os.listdir(tmp_path)) == ["a.csv", "b.csv"]
     files.copy("d/*.csv?tag=v1", "e?tag=v2/")
@@ -593,3 +594,17 @@ def test_tag_argument_is_refused(files: Any, node: LocalNode, tmp_path: Path) ->
         with pytest.raises(WrongType, match=r"\?tag="):
             call(tag="v1")
     assert files.cat("a") == b"kept"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("source", ["d/a?tag=v1", "d?tag=v1/a", "d/?tag=v1/a"])
+@pytest.mark.parametrize("directory", ["to?tag=v2/", "to/?tag=v2"])
+def test_file_keeps_its_name_in_a_tagged_directory(
+    files: Any, node: LocalNode, tmp_path: Path, source: str, directory: str
+) -> None:
+    files.pipe(source, b"content")
+    files.get(source, f"{tmp_path}/")
+    (tmp_path / "a").rename(tmp_path / "b")
+    files.put(str(tmp_path / "b"), directory.replace("to", "up"))
+    files.mv(source, directory)
+    assert [(task.name, task.tag) for task in node.list()] == [("to/a", "v2"), ("up/b", "v2")]
