@@ -228,7 +228,7 @@ def load_tls_context(cert: str | None, key: str | None) -> ssl.SSLContext | None
         if key is not None:
             raise UsageError(
                 "cannot use the gateway's key: it has no certificate",
-                "pass a file as `gateway.cert`",
+                "run 'gossipcache config set gateway.cert FILE'",
             )
         return None
     for path in (cert, key or cert):

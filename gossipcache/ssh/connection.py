@@ -365,7 +365,8 @@ class HostConnection:
             return NotPermitted(
                 _LAUNCH_FAILURES[_UNSAFE_STATUS].format(cause=cause),
                 f"on {self.host}, make sure that you own it, and remove others' write access;"
-                " or install gossipcache in another directory",
+                f" or choose another place, as in 'gossipcache cluster add --install-dir DIR"
+                f" {self.host}'",
             )
         if status in _LAUNCH_FAILURES:
             return UnsupportedVersion(

@@ -81,6 +81,8 @@ def test_machine_that_serves_its_home_spares_the_other_member(
     # The host mounts the server's home.
     network.machines[1].run("mount", "--bind", server.directory, HOME)
     host.directory = server.directory
+    with pytest.raises(AssertionError, match="has no node here"):
+        run_shell(host, MOVE_SCRIPT)
     server.gossipcache("cluster", "add", host.name)
     server.gossipcache("import", "model")
     host_id = read_node_id(host)
