@@ -16,7 +16,8 @@ from pathlib import Path
 
 from bench.measure import Process, Sample, time_concurrent_commands
 from bench.netns import Machine
-from gossipcache.home.directory import CONTROL_SOCKET, Home, find_checkout_root
+from gossipcache.home.default_home import find_checkout_root
+from gossipcache.home.directory import CONTROL_SOCKET, Home
 
 BASELINE_PREFIX = "baseline's "
 POLL_INTERVAL_S = 0.02

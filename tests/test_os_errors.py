@@ -19,7 +19,8 @@ import trio
 from gossipcache import send
 from gossipcache.daemon.embedded import open_node
 from gossipcache.errors import GossipcacheError, InternalError, NotPermitted
-from gossipcache.home.directory import NOBODY_UID, Home, write_private_file
+from gossipcache.home.directory import NOBODY_UID, Home
+from gossipcache.home.private_files import write_private_file
 from gossipcache.system.bug_report import convert_exception
 from tests.embedded import EmbeddedDaemon
 from tests.fakes.hosts import MIB, FakeHosts, hosts

@@ -50,7 +50,8 @@ from gossipcache.errors import (
     UsageError,
     from_code,
 )
-from gossipcache.home.directory import Home, read_secret_file
+from gossipcache.home.directory import Home
+from gossipcache.home.private_files import read_secret_file
 from gossipcache.model.ids import DNS_PREFIX, Address, NodeId, parse_address
 from gossipcache.protocol.codec import Message, decode, encode
 from gossipcache.protocol.messages.enrollment import (

@@ -15,8 +15,9 @@ from pathlib import Path
 
 from gossipcache.admin.local_home import LocalHome
 from gossipcache.errors import NotPermitted
-from gossipcache.home.directory import find_per_host_home, make_private_directories
+from gossipcache.home.default_home import find_per_host_home
 from gossipcache.home.host import get_host_name
+from gossipcache.home.private_files import make_private_directories
 
 
 def prepare_cache_dir(local: LocalHome, cache_dir: str | None) -> Path | None:

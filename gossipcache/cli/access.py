@@ -24,7 +24,7 @@ from gossipcache.cli.options import (
 from gossipcache.cli.output import format_fields
 from gossipcache.client.api import ControlClient
 from gossipcache.errors import GossipcacheError, Interrupted, UsageError
-from gossipcache.home.directory import read_key_seed, write_private_file
+from gossipcache.home.private_files import read_key_seed, write_private_file
 from gossipcache.model.ids import parse_node_id, selector_matches_node
 from gossipcache.model.results import ClusterEntry, MemberInfo, NamedNode, RecoveryResult
 from gossipcache.model.units import format_age, format_truncated_list, parse_duration_with_unit

@@ -29,7 +29,8 @@ from gossipcache.errors import (
     from_code,
 )
 from gossipcache.home.config_file import read_config_text
-from gossipcache.home.directory import Home, RunMode, open_private_file, parse_ready_line
+from gossipcache.home.directory import Home, RunMode, parse_ready_line
+from gossipcache.home.private_files import open_private_file
 from gossipcache.home.system_node import (
     can_use_system_socket,
     explain_missing_node,

@@ -28,7 +28,7 @@ from pathlib import Path
 from gossipcache.client.api import ControlClient
 from gossipcache.client.checkout_repair import repair_checkout, verify_checkout
 from gossipcache.errors import Conflict, GossipcacheError, NoSpace, TimedOut, from_os_error
-from gossipcache.home.directory import FileLock
+from gossipcache.home.file_lock import FileLock
 from gossipcache.model.hints import LONGER_TIMEOUT_HINT
 from gossipcache.model.ids import derive_task_id, is_hex_digest
 from gossipcache.model.results import StoreLookup

@@ -23,7 +23,8 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from gossipcache.errors import GossipcacheError, TimedOut
-from gossipcache.home.directory import Home, open_private_file, write_private_file
+from gossipcache.home.directory import Home
+from gossipcache.home.private_files import open_private_file, write_private_file
 from gossipcache.system.build import protect_copy
 
 COMMAND_TIMEOUT_S = 30.0

@@ -26,7 +26,8 @@ from gossipcache.client.checkout_cache import CheckoutCache, list_task_ids
 from gossipcache.daemon.listeners import ControlServer
 from gossipcache.dht.records.wal import format_journal_name
 from gossipcache.errors import GossipcacheError, NotPermitted, UsageError, from_os_error
-from gossipcache.home.directory import Home, RunningNode, resolve_home
+from gossipcache.home.default_home import resolve_home
+from gossipcache.home.directory import Home, RunningNode
 from gossipcache.home.settings import Settings, check_network_settings
 from gossipcache.model.config import NodeConfig
 from gossipcache.model.ids import Address, parse_address

@@ -27,7 +27,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from gossipcache.home.directory import open_private_file
+from gossipcache.home.private_files import open_private_file
 from gossipcache.model.units import escape_control_chars
 from gossipcache.system.build import format_build
 

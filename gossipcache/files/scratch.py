@@ -13,7 +13,9 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path, PurePath
 
 from gossipcache.errors import GossipcacheError
-from gossipcache.home.directory import FileLock, Home, find_checkout_root
+from gossipcache.home.default_home import find_checkout_root
+from gossipcache.home.directory import Home
+from gossipcache.home.file_lock import FileLock
 from gossipcache.system.disk import OsDisk
 
 _NOTES_DIRECTORY = ".scratch"

@@ -12,7 +12,9 @@ import msgspec
 from blake3 import blake3
 
 from gossipcache.files.stat_cache import StatCache
-from gossipcache.home.directory import Home, find_checkout_root, make_private_directories
+from gossipcache.home.default_home import find_checkout_root
+from gossipcache.home.directory import Home
+from gossipcache.home.private_files import make_private_directories
 
 MAX_UNUSED_S = 30 * 86400
 _CHECKSUM_BYTES = 32

@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from gossipcache.errors import NotPermitted, UsageError
-from gossipcache.home.directory import Home, write_private_file
+from gossipcache.home.directory import Home
+from gossipcache.home.private_files import write_private_file
 from gossipcache.home.settings import load_settings, parse_config, to_toml_value
 
 

@@ -1,4 +1,4 @@
-"""The home directory of a node: its location, its files and its locks.
+"""The home directory of a node: its files, and the locks on them.
 
 The CLI uses this module before any node runs, so it must stay quick to import.
 """
@@ -6,11 +6,9 @@ The CLI uses this module before any node runs, so it must stay quick to import.
 from __future__ import annotations
 
 import errno
-import fcntl
 import glob
 import json
 import os
-import pwd
 import re
 import shlex
 import stat
@@ -18,7 +16,6 @@ import time
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import asdict, dataclass, field, fields
-from functools import cache
 from pathlib import Path
 from typing import Any, Literal
 
@@ -30,7 +27,6 @@ from gossipcache.auth.credentials import (
 )
 from gossipcache.errors import (
     HomeInUse,
-    IntegrityError,
     NodeUnreachable,
     NoSpace,
     NotPermitted,
@@ -39,18 +35,28 @@ from gossipcache.errors import (
     UsageError,
     from_os_error,
 )
+from gossipcache.home.file_lock import FileLock
 from gossipcache.home.host import (
     ProcessIdentity,
     get_host_name,
     identify_process,
     is_on_network_file_system,
 )
+from gossipcache.home.private_files import (
+    KEY_SEED_BYTES,
+    OWN_HOME_HINT,
+    get_user_temp_path,
+    make_private_directories,
+    read_key_seed,
+    read_secret_file,
+    require_owned_by_user,
+    warn_once,
+    write_private_file,
+)
 from gossipcache.model.hints import format_command
 from gossipcache.model.ids import DNS_PREFIX, Address, is_ip_address
-from gossipcache.system.fork_safety import close_in_forked_children, fork_lock, get_fork_count
 
 HOME_VERSION = 1
-KEY_SEED_BYTES = 32
 CONTROL_SOCKET = "control.sock"
 SYSTEM_SOCKET = Path("/run/gossipcache/control.sock")
 """The control socket of the system-wide node, which serves all users of this machine."""
@@ -59,7 +65,6 @@ _PER_HOST_PREFIX = "host-"
 _OTHER_HOME_HINT = "use `home` to choose a different directory"
 _MOUNT_HINT = f"check that its disk is mounted, or {_OTHER_HOME_HINT}"
 _MOVE_HINT = f"move the home to a local disk and leave a symlink, or {_OTHER_HOME_HINT}"
-_OWN_HOME_HINT = "use `home` to choose a directory that you own, or run the command as its owner"
 NODE_LOCK_TIMEOUT_S = 0.2
 """How long a starting node waits for the lock, because `Home.is_locked` also holds it briefly."""
 COMMAND_LOCK_TIMEOUT_S = 60.0
@@ -129,7 +134,7 @@ class Home:
     @property
     def is_per_host(self) -> bool:
         """Whether this is the default home of one of several hosts that share `$HOME`."""
-        return self.is_default and self.path.name == _get_per_host_home_name()
+        return self.is_default and self.path.name == get_per_host_home_name()
 
     @property
     def control_path(self) -> Path:
@@ -159,7 +164,7 @@ class Home:
 
     def _get_fallback_control_path(self) -> Path:
         status = self.path.stat()
-        directory = _require_owned_by_user(f"{_user_temp_path()}-sockets")
+        directory = require_owned_by_user(f"{get_user_temp_path()}-sockets")
         return Path(directory, f"{status.st_dev:x}-{status.st_ino:x}")
 
     def prepare(self) -> None:
@@ -197,7 +202,7 @@ class Home:
 
         We never create its target. If the disk is only late, that would hide the node's files.
         """
-        existing = _find_existing_ancestor(str(self.path))
+        existing = find_existing_ancestor(str(self.path))
         if os.path.exists(existing):
             return
         target = os.path.realpath(existing)
@@ -210,15 +215,17 @@ class Home:
             f" {format_command('cluster add', name)} there",
         )
 
-    def list_own_paths(self) -> list[Path]:
-        """Return what to remove to free all of the node's files, and none of another node's.
+    def list_per_host_homes(self) -> list[Path]:
+        """Return the homes inside this one. They belong to the hosts that share `$HOME`."""
+        return [self.path / name for name in glob.glob(f"{_PER_HOST_PREFIX}*", root_dir=self.path)]
 
-        The hosts that mount our `$HOME` have their homes inside the default one.
-        """
-        entries = sorted(self.path.iterdir())
-        paths = [entry for entry in entries if not entry.name.startswith(_PER_HOST_PREFIX)]
-        if paths == entries:
-            paths = [self.path, self.path.resolve()] if self.path.is_symlink() else [self.path]
+    def list_own_paths(self) -> list[Path]:
+        """Return what to remove to free all of the node's files, and none of another node's."""
+        paths, other_homes = [self.path], self.list_per_host_homes()
+        if other_homes:
+            paths = sorted(set(self.path.iterdir()).difference(other_homes))
+        elif self.path.is_symlink():
+            paths.append(self.path.resolve())
         if self.checkouts_link_path.exists():
             paths.append(self.checkouts_link_path.resolve())
         return paths
@@ -261,7 +268,7 @@ class Home:
             raise UsageError(f"{self.path} is not a directory", _OTHER_HOME_HINT)
         if not self._is_usable_by_current_user(status):
             raise NotPermitted(
-                f"the home directory {self.path} belongs to another user", _OWN_HOME_HINT
+                f"the home directory {self.path} belongs to another user", OWN_HOME_HINT
             )
         if not status.st_mode & 0o077:
             return
@@ -564,44 +571,7 @@ def _read_json_object(path: Path) -> dict[str, Any]:
     return fields if isinstance(fields, dict) else {}
 
 
-def resolve_home(path: str | None) -> Home:
-    """Return the home directory given by `path`, `GOSSIPCACHE_HOME` or the default, in order.
-
-    We expand `~` ourselves because shells do not expand it in `--home=~/x`.
-    """
-    chosen = path or os.environ.get("GOSSIPCACHE_HOME")
-    if chosen:
-        return Home(Path(os.path.expanduser(chosen)))
-    return _choose_default_home()
-
-
-def _choose_default_home() -> Home:
-    """Return the default home directory, or a per-host subdirectory if `$HOME` is shared.
-
-    A host keeps using its previous directory, so that its identity does not depend on which other
-    hosts are running. An unused directory on a local disk is adopted, because it usually means that
-    the host was renamed or the container was recreated.
-    """
-    default = Home(Path(_get_default_home_path()), is_default=True)
-    per_host = find_per_host_home()
-    if os.path.lexists(per_host.path):  # It may be a symlink to a disk that is not mounted.
-        return per_host
-    if default.has_run_on_this_host():
-        return default
-    is_shared = (
-        is_on_network_file_system(default.path)
-        or default.find_host_holding_lock() is not None
-        or glob.glob(f"{_PER_HOST_PREFIX}*", root_dir=default.path)
-    )
-    return per_host if is_shared else default
-
-
-def find_per_host_home() -> Home:
-    """Return the home that takes precedence over the default one, once it exists."""
-    return Home(Path(_get_default_home_path(), _get_per_host_home_name()), is_default=True)
-
-
-def _get_per_host_home_name() -> str:
+def get_per_host_home_name() -> str:
     return f"{_PER_HOST_PREFIX}{get_host_name()}"
 
 
@@ -617,101 +587,11 @@ def absolute_path(path: str) -> str:
     return os.path.abspath(path)
 
 
-def _get_default_home_path() -> str:
-    """Return the user's data directory, even while it is unavailable.
-
-    Files in a substitute would vanish once the disk is back, so only a user without a home
-    directory gets a temporary one.
-    """
-    data_home = os.environ.get("XDG_DATA_HOME", "")
-    if os.path.isabs(data_home):
-        return os.path.join(data_home, "gossipcache")
-    directory = os.path.expanduser("~/.local/share/gossipcache")
-    if os.path.isdir(directory) or _has_user_directory():
-        return directory
-    return _require_owned_by_user(_user_temp_path())
-
-
-def _has_user_directory() -> bool:
-    """Return whether `$HOME` is a directory for this user to write to, now or once it is mounted.
-
-    In a container, it is often unset, `/`, `/nonexistent` or read-only.
-    """
-    directory = os.path.expanduser("~")
-    if not os.path.isabs(directory):
-        return False
-    existing = _find_existing_ancestor(directory)
-    is_dangling = not os.path.exists(existing)
-    if is_dangling or can_create_directory(directory):
-        return True
-    if directory == "/" or os.statvfs(existing).f_flag & os.ST_RDONLY:
-        return False
-    # An unmounted directory is missing or belongs to root, so only the account tells us about it.
-    with suppress(KeyError):
-        account = pwd.getpwuid(os.geteuid())
-        if account.pw_dir == directory and not account.pw_shell.endswith(("nologin", "false")):
-            return True
-    return existing == directory and os.stat(directory).st_uid == os.geteuid()
-
-
-def _user_temp_path() -> str:
-    """Return this user's path in a world-writable temporary directory, without creating it."""
-    for parent in ("/var/tmp", "/tmp", "/dev/shm"):
-        if os.access(parent, os.W_OK | os.X_OK):
-            break
-    else:
-        import tempfile
-
-        parent = tempfile.gettempdir()
-    return os.path.join(parent, f"gossipcache-{os.geteuid()}")
-
-
-def _require_owned_by_user(directory: str) -> str:
-    """Return `directory`, or raise `NotPermitted` if it exists and another user owns it."""
-    with suppress(FileNotFoundError):
-        if os.lstat(directory).st_uid != os.geteuid():
-            raise NotPermitted(f"{directory} belongs to another user", _OWN_HOME_HINT)
-    return directory
-
-
-def can_create_directory(directory: str) -> bool:
-    """Return whether this user can create `directory`, or write to it if it exists.
-
-    A relative path is refused because it would depend on the working directory.
-    """
-    if not os.path.isabs(directory):
-        return False
-    existing = _find_existing_ancestor(directory)
-    return os.path.isdir(existing) and os.access(existing, os.W_OK | os.X_OK)
-
-
-def _find_existing_ancestor(path: str) -> str:
+def find_existing_ancestor(path: str) -> str:
     """Return `path` or its nearest parent that exists, which may be a dangling symlink."""
     while not os.path.lexists(path):
         path = os.path.dirname(path)
     return path
-
-
-def make_private_directories(path: Path) -> None:
-    """Create `path` and its missing parents with mode 0700, regardless of the umask."""
-    if path.is_dir():
-        return
-    if path != path.parent:
-        make_private_directories(path.parent)
-    with suppress(FileExistsError):  # We lost a race, or it is a file.
-        os.mkdir(path, 0o700)
-        os.chmod(path, 0o700)
-    if not path.is_dir():
-        raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), str(path))
-
-
-def open_private_file(path: Path, flags: int) -> int:
-    """Open a file without following symlinks, creating it with mode 0600 if it is missing."""
-    descriptor = os.open(path, flags | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
-    if os.fstat(descriptor).st_mode & 0o600 != 0o600:
-        with suppress(OSError):
-            os.fchmod(descriptor, 0o600)
-    return descriptor
 
 
 @contextmanager
@@ -730,99 +610,6 @@ def short_socket_path(path: Path) -> Iterator[str]:
         os.close(directory)
 
 
-def write_private_file(path: Path, data: bytes) -> None:
-    """Write a file atomically and durably, with mode 0600."""
-    # The name is random because thread ids repeat across the hosts that share a directory.
-    staged = path.with_name(f".{path.name}.{os.urandom(4).hex()}")
-    descriptor = os.open(staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, 0o600)
-    try:
-        with os.fdopen(descriptor, "wb") as file:
-            with suppress(PermissionError):  # Some file systems do not support modes.
-                os.fchmod(descriptor, 0o600)
-            file.write(data)
-            file.flush()
-            os.fsync(descriptor)
-        os.replace(staged, path)
-    except OSError as error:
-        staged.unlink(missing_ok=True)
-        error.filename = error.filename or str(path)
-        raise
-    with suppress(OSError):  # Not every directory can be opened or synced.
-        directory = os.open(path.parent, os.O_RDONLY | os.O_CLOEXEC)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
-
-
-def read_secret_file(path: Path) -> bytes:
-    """Read a secret file, and restrict its mode to 0600.
-
-    Raises `NotPermitted` if it is unreadable, or world-readable with a mode that we cannot change.
-    """
-    try:
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    except OSError as error:
-        raise NotPermitted(
-            f"cannot read {path}: {error.strerror}", "check the file's owner and mode"
-        ) from error
-    with os.fdopen(descriptor, "rb") as file:
-        if os.fstat(descriptor).st_mode & 0o077:
-            _restrict_secret_mode(descriptor, path)
-        return file.read(64 * 1024)
-
-
-def _restrict_secret_mode(descriptor: int, path: Path) -> None:
-    # Kubernetes makes all files in a volume group-readable (`fsGroup`) on every mount.
-    with suppress(OSError):
-        os.fchmod(descriptor, 0o600)
-    mode = os.fstat(descriptor).st_mode
-    if not mode & 0o077:
-        warn_once(f"{path} was readable by other users; changed its mode to 600")
-    elif mode & 0o004 and path.parent.stat().st_mode & 0o001 and _supports_file_modes(path.parent):
-        raise NotPermitted(
-            f"refusing to use {path}: it is readable by other users",
-            f"run 'chmod 600 {path}'; a Kubernetes secret needs defaultMode 0440 and an fsGroup",
-        )
-    else:
-        warn_once(f"{path} may be readable by other users, and its mode cannot be changed")
-
-
-def _supports_file_modes(directory: Path) -> bool:
-    """Return whether the file system stores per-file modes, rather than one mode for all files."""
-    probe = directory / f".mode.{os.getpid()}"
-    try:
-        descriptor = os.open(probe, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-    except OSError:
-        return True
-    try:
-        return not os.fstat(descriptor).st_mode & 0o077
-    finally:
-        os.close(descriptor)
-        probe.unlink(missing_ok=True)
-
-
-@cache
-def warn_once(warning: str) -> None:
-    """Log `warning` at most once per process."""
-    import logging  # Slow to import, and most commands never warn.
-
-    logging.getLogger("gossipcache.home").warning(warning)
-
-
-def read_key_seed(path: Path, hint: str) -> bytes:
-    """Read the 32-byte seed of a private key.
-
-    Raises `IntegrityError` with `hint` if it is corrupt.
-    """
-    text = read_secret_file(path).decode("ascii", "replace").strip()
-    with suppress(ValueError):
-        seed = bytes.fromhex(text)
-        if len(seed) == KEY_SEED_BYTES:
-            return seed
-    raise IntegrityError(f"invalid key file: {path}", hint)
-
-
 @contextmanager
 def suggest_moving_home(verb: str, path: Path) -> Iterator[None]:
     """Translate the `OSError` of a home whose file system cannot hold a lock or a socket."""
@@ -831,97 +618,3 @@ def suggest_moving_home(verb: str, path: Path) -> Iterator[None]:
     except OSError as error:
         kind = type(from_os_error(error))
         raise kind(f"cannot {verb} {path}: {error.strerror}", _MOVE_HINT) from error
-
-
-class FileLock:
-    """An flock(2) lock that is released when the `with` block or the process exits.
-
-    Forked children close their copy of the descriptor, so they never keep the lock alive. fcntl(2)
-    locks would not be inherited either, but they are released when any part of the program closes
-    the file, and two nodes in one process would not exclude each other.
-    """
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        make_private_directories(path.parent)
-        while True:
-            fork_count = get_fork_count()
-            self._descriptor = _open_lock_file(path)
-            with fork_lock:
-                if get_fork_count() == fork_count:
-                    close_in_forked_children(self)
-                    return
-            os.close(self._descriptor)  # A child may have inherited it, and would share our lock.
-
-    @property
-    def is_open(self) -> bool:
-        """Whether the descriptor is open. This is false after the `with` block or a fork."""
-        return self._descriptor >= 0
-
-    def acquire(self, timeout_s: float, *, shared: bool = False) -> bool:
-        """Try to take the lock, exclusively unless `shared`. Return False on timeout."""
-        operation = fcntl.LOCK_SH if shared else fcntl.LOCK_EX
-        deadline = time.monotonic() + timeout_s
-        while True:
-            try:
-                fcntl.flock(self._descriptor, operation | fcntl.LOCK_NB)
-                return True
-            except BlockingIOError:
-                if time.monotonic() >= deadline:
-                    return False
-                time.sleep(0.02)
-            except OSError as error:
-                error.filename = str(self._path)
-                raise
-
-    def refers_to(self, path: Path) -> bool:
-        """Return whether `path` still refers to the file that this lock has open."""
-        try:
-            return os.path.samestat(os.fstat(self._descriptor), path.stat())
-        except FileNotFoundError:
-            return False
-
-    def detach(self) -> int:
-        """Transfer ownership of the descriptor to the caller without releasing the lock."""
-        descriptor, self._descriptor = self._descriptor, -1
-        return descriptor
-
-    def __enter__(self) -> FileLock:
-        return self
-
-    def __exit__(self, *_exc_info: object) -> None:
-        descriptor = self.detach()
-        if descriptor >= 0:
-            os.close(descriptor)
-
-
-def _open_lock_file(path: Path) -> int:
-    try:
-        return open_private_file(path, os.O_RDWR)
-    except OSError as error:
-        if error.errno == errno.EACCES:
-            raise NotPermitted(
-                f"the home directory {path.parent} belongs to another user", _OWN_HOME_HINT
-            ) from error
-        if error.errno != errno.EROFS:
-            raise
-    # A lock file cannot be created on a read-only disk, so lock the directory instead.
-    target = path if path.exists() else path.parent
-    return os.open(target, os.O_RDONLY | os.O_CLOEXEC)
-
-
-def find_checkout_root(home: Home) -> Path:
-    """Return the directory in which `Cache.get` keeps its checkouts.
-
-    With an explicit home it is inside that home, so that checkouts can be hard links to the store.
-    """
-    # Hosts must not share checkouts, because each node prunes them according to its own store.
-    # A symlink leads to another disk, which the user has chosen for its space.
-    if home.is_default and not home.is_per_host and not os.path.islink(home.path):
-        import platformdirs
-
-        with suppress(RuntimeError):  # There is neither $HOME nor a passwd entry.
-            directory = platformdirs.user_cache_dir("gossipcache", appauthor=False)
-            if can_create_directory(directory):
-                return Path(directory)
-    return home.checkouts_path

@@ -6,7 +6,7 @@ from pathlib import PurePath
 from typing import Literal
 
 from gossipcache.files.stat_cache_files import StatCacheFile
-from gossipcache.home.directory import resolve_home
+from gossipcache.home.default_home import resolve_home
 from gossipcache.home.host import get_host_name
 
 

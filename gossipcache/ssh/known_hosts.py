@@ -5,7 +5,8 @@ from __future__ import annotations
 import msgspec
 
 from gossipcache.errors import UsageError
-from gossipcache.home.directory import Home, write_private_file
+from gossipcache.home.directory import Home
+from gossipcache.home.private_files import write_private_file
 from gossipcache.ssh.launcher import SshOptions
 
 

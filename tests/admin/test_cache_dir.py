@@ -11,7 +11,7 @@ import pytest
 from gossipcache.admin.cache_dir import create_linked_home, prepare_cache_dir
 from gossipcache.admin.local_home import LocalHome
 from gossipcache.errors import NodeUnreachable, NotPermitted
-from gossipcache.home.directory import find_checkout_root, find_per_host_home, resolve_home
+from gossipcache.home.default_home import find_checkout_root, find_per_host_home, resolve_home
 
 
 @pytest.fixture

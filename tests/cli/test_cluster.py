@@ -15,7 +15,8 @@ from gossipcache.auth.invites import (
     parse_invite_token,
 )
 from gossipcache.cli.options import read_token_argument
-from gossipcache.home.directory import Home, write_private_file
+from gossipcache.home.directory import Home
+from gossipcache.home.private_files import write_private_file
 from gossipcache.model.ids import Address
 from tests.cli.conftest import FakeTerminal, RunCli
 from tests.embedded import ROOT_SEED, EmbeddedDaemon

@@ -25,14 +25,10 @@ from gossipcache.errors import (
     UnsupportedVersion,
     UsageError,
 )
-from gossipcache.home.directory import (
-    FileLock,
-    Home,
-    RunningNode,
-    open_private_file,
-    resolve_home,
-    write_private_file,
-)
+from gossipcache.home.default_home import resolve_home
+from gossipcache.home.directory import Home, RunningNode
+from gossipcache.home.file_lock import FileLock
+from gossipcache.home.private_files import open_private_file, write_private_file
 from gossipcache.protocol.codec import decode, encode
 from gossipcache.protocol.policy import MAX_REVOCATIONS, SigningKeys
 from gossipcache.protocol.signing import Identity, Signed
@@ -374,7 +370,7 @@ def test_other_thread_can_fork_while_a_lock_file_is_being_opened(
         was_released.append(may_return.wait(10))
         return descriptor
 
-    monkeypatch.setattr("gossipcache.home.directory.open_private_file", open_on_hung_disk)
+    monkeypatch.setattr("gossipcache.home.file_lock.open_private_file", open_on_hung_disk)
     with ThreadPoolExecutor() as pool:
         opening = pool.submit(FileLock, tmp_path / "lock")
         is_open.wait()

@@ -11,7 +11,8 @@ from typing import Literal
 
 from gossipcache.client.export.plan import MIN_COMPARED_BYTES, Route
 from gossipcache.errors import Interrupted
-from gossipcache.home.directory import Home, find_checkout_root
+from gossipcache.home.default_home import find_checkout_root
+from gossipcache.home.directory import Home
 from gossipcache.model.ids import derive_task_id
 from gossipcache.testing import LocalNode
 from tests.e2e.cluster import LIMIT_S, list_open_files, wait_until

@@ -19,7 +19,7 @@ from gossipcache.errors import (
     UnsupportedVersion,
     UsageError,
 )
-from gossipcache.home.directory import resolve_home
+from gossipcache.home.default_home import resolve_home
 from gossipcache.home.login_shell import check_no_hidden_node
 from gossipcache.home.system_node import has_system_node
 from gossipcache.model.hints import format_command, has_command

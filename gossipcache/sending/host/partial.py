@@ -22,7 +22,7 @@ from pathlib import Path
 from gossipcache.errors import GossipcacheError, NoSpace, NotPermitted, from_code, normalize_error
 from gossipcache.files.reserved_names import PARTIAL_SUFFIX, derive_reserved_name, staging_dir_name
 from gossipcache.files.scratch import remove_abandoned_scratch
-from gossipcache.home.directory import find_checkout_root, resolve_home
+from gossipcache.home.default_home import find_checkout_root, resolve_home
 from gossipcache.system.disk import OsDirHandle, OsDisk
 from gossipcache.system.filesystem import FileStat
 

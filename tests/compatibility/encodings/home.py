@@ -27,7 +27,8 @@ from gossipcache.dht.membership.snapshot import MemberSnapshot
 from gossipcache.files.stat_cache import CachedFile, FileStamp, StatCache
 from gossipcache.files.stat_cache_files import StatCacheFile
 from gossipcache.home.config_file import read_config_text, update_config
-from gossipcache.home.directory import FileLock, Home, RunningNode
+from gossipcache.home.directory import Home, RunningNode
+from gossipcache.home.file_lock import FileLock
 from gossipcache.home.host import ProcessIdentity
 from gossipcache.home.settings import load_setting
 from gossipcache.model.results import StoreLookup

@@ -14,7 +14,7 @@ from gossipcache import send
 from gossipcache.errors import GossipcacheError
 from gossipcache.files.reserved_names import staging_dir_name
 from gossipcache.files.scratch import register_scratch
-from gossipcache.home.directory import find_checkout_root, resolve_home
+from gossipcache.home.default_home import find_checkout_root, resolve_home
 from gossipcache.sending.host.partial import PartialDirectory
 from tests.fakes.hosts import MIB, FakeHosts, create_files, describe, interrupt_send
 

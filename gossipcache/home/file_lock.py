@@ -1,0 +1,96 @@
+"""A lock between processes, which a forked child does not inherit."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import time
+from pathlib import Path
+
+from gossipcache.errors import (
+    NotPermitted,
+)
+from gossipcache.home.private_files import (
+    OWN_HOME_HINT,
+    make_private_directories,
+    open_private_file,
+)
+from gossipcache.system.fork_safety import close_in_forked_children, fork_lock, get_fork_count
+
+
+class FileLock:
+    """An flock(2) lock that is released when the `with` block or the process exits.
+
+    Forked children close their copy of the descriptor, so they never keep the lock alive. fcntl(2)
+    locks would not be inherited either, but they are released when any part of the program closes
+    the file, and two nodes in one process would not exclude each other.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        make_private_directories(path.parent)
+        while True:
+            fork_count = get_fork_count()
+            self._descriptor = _open_lock_file(path)
+            with fork_lock:
+                if get_fork_count() == fork_count:
+                    close_in_forked_children(self)
+                    return
+            os.close(self._descriptor)  # A child may have inherited it, and would share our lock.
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the descriptor is open. This is false after the `with` block or a fork."""
+        return self._descriptor >= 0
+
+    def acquire(self, timeout_s: float, *, shared: bool = False) -> bool:
+        """Try to take the lock, exclusively unless `shared`. Return False on timeout."""
+        operation = fcntl.LOCK_SH if shared else fcntl.LOCK_EX
+        deadline = time.monotonic() + timeout_s
+        while True:
+            try:
+                fcntl.flock(self._descriptor, operation | fcntl.LOCK_NB)
+                return True
+            except BlockingIOError:
+                if time.monotonic() >= deadline:
+                    return False
+                time.sleep(0.02)
+            except OSError as error:
+                error.filename = str(self._path)
+                raise
+
+    def refers_to(self, path: Path) -> bool:
+        """Return whether `path` still refers to the file that this lock has open."""
+        try:
+            return os.path.samestat(os.fstat(self._descriptor), path.stat())
+        except FileNotFoundError:
+            return False
+
+    def detach(self) -> int:
+        """Transfer ownership of the descriptor to the caller without releasing the lock."""
+        descriptor, self._descriptor = self._descriptor, -1
+        return descriptor
+
+    def __enter__(self) -> FileLock:
+        return self
+
+    def __exit__(self, *_exc_info: object) -> None:
+        descriptor = self.detach()
+        if descriptor >= 0:
+            os.close(descriptor)
+
+
+def _open_lock_file(path: Path) -> int:
+    try:
+        return open_private_file(path, os.O_RDWR)
+    except OSError as error:
+        if error.errno == errno.EACCES:
+            raise NotPermitted(
+                f"the home directory {path.parent} belongs to another user", OWN_HOME_HINT
+            ) from error
+        if error.errno != errno.EROFS:
+            raise
+    # A lock file cannot be created on a read-only disk, so lock the directory instead.
+    target = path if path.exists() else path.parent
+    return os.open(target, os.O_RDONLY | os.O_CLOEXEC)
