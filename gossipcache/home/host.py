@@ -12,8 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-MOUNT_TABLE = Path("/proc/self/mounts")
-MOUNT_INFO = Path("/proc/self/mountinfo")
+from gossipcache.system.mounts import find_mount
+
 # 9p and virtiofs are omitted because they back the volumes of desktop containers, whose host name
 # changes with every run.
 NETWORK_FILE_SYSTEMS = frozenset((
@@ -79,32 +79,19 @@ def identify_process(pid: int) -> ProcessIdentity:
 def is_on_network_file_system(path: Path) -> bool:
     """Return whether `path`, which need not exist yet, is on a network file system."""
     resolved = Path(os.path.realpath(path))  # Do this first, because it triggers the automounter.
-    types: dict[str, str] = {}
-    for line in _read_text(MOUNT_TABLE).split("\n")[:-1]:
-        _, escaped, kind, *_ = line.split(" ")
-        mount_point = _unescape(escaped)
-        types[mount_point] = kind.removeprefix("fuse.")  # A later mount hides an earlier one.
-    for directory in map(str, (resolved, *resolved.parents)):
-        if directory in types:
-            return types[directory] in NETWORK_FILE_SYSTEMS
-    return False
+    mount = find_mount(resolved)
+    if mount is None:
+        return False
+    return mount.file_system_type.removeprefix("fuse.") in NETWORK_FILE_SYSTEMS
 
 
 def locate_in_file_system(path: Path) -> Path:
     """Return where `path` is in its own file system, of which a bind mount shows only a part."""
     resolved = Path(os.path.realpath(path))
-    roots: dict[Path, str] = {}
-    for line in _read_text(MOUNT_INFO).split("\n")[:-1]:
-        root, mount_point = map(_unescape, line.split(" ")[3:5])  # See proc_pid_mountinfo(5).
-        roots[Path(mount_point)] = root
-    for directory in (resolved, *resolved.parents):
-        if directory in roots:
-            return roots[directory] / resolved.relative_to(directory)
-    return resolved
-
-
-def _unescape(field: str) -> str:
-    return re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), field)
+    mount = find_mount(resolved)
+    if mount is None:
+        return resolved
+    return mount.root / resolved.relative_to(mount.mount_point)
 
 
 def _read_text(path: Path) -> str:

@@ -16,14 +16,13 @@ from __future__ import annotations
 
 import errno
 import fcntl
-import os
 import signal
 import threading
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
 from functools import cache
-from pathlib import Path, PurePath
+from pathlib import PurePath
 
 from blake3 import blake3
 
@@ -33,6 +32,7 @@ from gossipcache.files.stat_cache import CLOCK_TICK_NS, FileStamp, is_settled
 from gossipcache.system.chunks import CHUNK_BYTES
 from gossipcache.system.disk import OsDisk, OsFile, read_with_stat
 from gossipcache.system.filesystem import FileStat
+from gossipcache.system.mounts import read_mounts
 
 MAX_CAPTURE_ROUNDS = 8
 """How often a capture goes on with what has been appended. Each round is shorter than the last."""
@@ -274,13 +274,8 @@ class FileVersion:
 @cache
 def _list_network_devices() -> set[int]:
     """Return the mounted file systems that refuse a lease unless their server has granted one."""
-    devices = set()
-    for line in Path("/proc/self/mountinfo").read_bytes().splitlines():
-        mount, _, file_system = line.partition(b" - ")
-        if file_system.startswith((b"nfs", b"cifs", b"smb")):
-            major, minor = mount.split()[2].split(b":")
-            devices.add(os.makedev(int(major), int(minor)))
-    return devices
+    prefixes = ("nfs", "cifs", "smb")
+    return {mount.device for mount in read_mounts() if mount.file_system_type.startswith(prefixes)}
 
 
 def is_same_version(found: FileStat | None, expected: FileStat | FileStamp) -> bool:
