@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from gossipcache.model.results import FileChange, HostStatus
 from gossipcache.ssh.destinations import Destination
-from gossipcache.ssh.messages.send import Done
+from gossipcache.ssh.messages.common import Done
 from gossipcache.system.filesystem import decode_path
 
 StatusCallback = Callable[[HostStatus], None]

@@ -45,9 +45,8 @@ from gossipcache.ssh.host_row import HostRow, StatusCallback
 from gossipcache.ssh.install import Installer
 from gossipcache.ssh.known_hosts import read_known_hosts, recall_options
 from gossipcache.ssh.launcher import MAX_CONCURRENT_LOGINS, Launcher, SshOptions
-from gossipcache.ssh.messages.common import make_unexpected_error
+from gossipcache.ssh.messages.common import MAX_SOURCE_MESSAGE_BYTES, make_unexpected_error
 from gossipcache.ssh.messages.export import Export, Exported, Exporting
-from gossipcache.ssh.messages.send import MAX_SOURCE_MESSAGE_BYTES
 from gossipcache.ssh.reconnector import Reconnector
 from gossipcache.system.concurrency import run_with_background
 from gossipcache.system.signals import run_interruptibly

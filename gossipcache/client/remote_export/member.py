@@ -26,8 +26,8 @@ from gossipcache.model.hints import format_command, has_command
 from gossipcache.model.results import ExportResult, Progress
 from gossipcache.requests import ExportRequest, PolicyRequest, StatusRequest
 from gossipcache.ssh.channel import SenderChannel
+from gossipcache.ssh.messages.common import Done
 from gossipcache.ssh.messages.export import Export, Exported, Exporting
-from gossipcache.ssh.messages.send import Done
 from gossipcache.system.build import compute_build_id
 from gossipcache.system.filesystem import encode_path
 

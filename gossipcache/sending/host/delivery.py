@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from gossipcache.sending.host.output import Output
 from gossipcache.sending.host.partial import PartialDirectory
 from gossipcache.ssh.channel import SenderChannel
-from gossipcache.ssh.messages.send import Compare, Done, Prepare, Removed
+from gossipcache.ssh.messages.common import Done
+from gossipcache.ssh.messages.send import Compare, Prepare, Removed
 
 
 @dataclass

@@ -24,9 +24,8 @@ from gossipcache.sending.sender.parts import Demand, PartList, PublishedBlob
 from gossipcache.sending.sender.plan import plan_transfer
 from gossipcache.sending.sender.source import Source
 from gossipcache.sending.sender.stream import StreamSender
-from gossipcache.ssh.messages.common import make_unexpected_error
+from gossipcache.ssh.messages.common import Done, make_unexpected_error
 from gossipcache.ssh.messages.send import (
-    Done,
     Feed,
     FeedOptions,
     Found,

@@ -15,13 +15,12 @@ from gossipcache.sending.sender.sharing import HostTraffic
 from gossipcache.ssh.connection import HostConnection
 from gossipcache.ssh.destinations import Destination
 from gossipcache.ssh.host_row import HostRow, StatusCallback
-from gossipcache.ssh.messages.common import make_unexpected_error
+from gossipcache.ssh.messages.common import Done, make_unexpected_error
 from gossipcache.ssh.messages.send import (
     BLOCK_BYTES,
     Batch,
     Block,
     Discarded,
-    Done,
     EndOfStream,
     FeedMessage,
     Found,

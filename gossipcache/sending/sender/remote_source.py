@@ -21,9 +21,13 @@ from gossipcache.ssh.destinations import Destination
 from gossipcache.ssh.failures import raise_first_failure
 from gossipcache.ssh.host_row import HostRow, StatusCallback
 from gossipcache.ssh.install import Installer
-from gossipcache.ssh.messages.common import Failed, Message, make_unexpected_error
-from gossipcache.ssh.messages.send import (
+from gossipcache.ssh.messages.common import (
     MAX_SOURCE_MESSAGE_BYTES,
+    Failed,
+    Message,
+    make_unexpected_error,
+)
+from gossipcache.ssh.messages.send import (
     AskReport,
     AskRetry,
     Feed,

@@ -125,8 +125,7 @@ class SendRun:
         broadcast = Broadcast(
             feeder,
             self._installer,
-            compare_options=self.compare_options,
-            vanished=vanished,
+            compare_options=replace(self.compare_options, vanished=vanished),
             feed_options=self.scan.options,
             source_connection=source_connection,
             timeout_s=self._timeout_s,

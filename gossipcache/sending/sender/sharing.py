@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from gossipcache.ssh.messages.send import Done
+from gossipcache.ssh.messages.common import Done
 
 MAX_USUAL_COPIES = 1.3
 

@@ -11,6 +11,7 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from gossipcache.errors import GossipcacheError, ProtocolError
+from gossipcache.model.results import ChangeAction
 from gossipcache.protocol.listing import MAX_ENTRIES
 
 HEARTBEAT_INTERVAL_S = 2.0
@@ -19,6 +20,8 @@ MAX_LANES = 8
 """The most SSH connections of one stream."""
 MAX_FIXED_MESSAGE_BYTES = 2**20
 """For the messages that have no content, and do not grow with the listing."""
+MAX_SOURCE_MESSAGE_BYTES = 2**26
+"""Enough for the compressed listing of `MAX_ENTRIES` files, and for the plan about them."""
 MAX_TEXT_CHARS = 2000
 
 Count = Annotated[int, Meta(ge=0, le=2**62)]
@@ -69,6 +72,37 @@ class Hello(Message, frozen=True):
     install_path: Text = ""
     """If the executable is a copy, the directory that holds it."""
     lane_pipes: LanePipes | None = None
+
+
+class Done(Message, frozen=True):
+    """The output is complete. In a `send`, the host serves the others until `Finish`."""
+
+    added: Count = 0
+    updated: Count = 0
+    deleted: Count = 0
+    changes: Annotated[tuple[tuple[ChangeAction, bytes], ...], BOUNDED] = ()
+    """Listed only on request. A path need not be valid UTF-8, and so is no string."""
+    is_resumed: bool = False
+    is_tunneled: bool = False
+    port: Count = 0
+    unreached: Annotated[frozenset[Text], BOUNDED] = frozenset()
+    """The ids of the nodes that it has tried to download from, but could not connect to."""
+    part_bytes: Annotated[dict[Text, Count], BOUNDED] = {}
+    """How much it has downloaded of each part."""
+    wire_bytes: Count = 0
+    """The total of `part_bytes` after compression."""
+    skipped: Count = 0
+    """How many paths of the source it has left as they were."""
+    refused: Annotated[frozenset[Count], BOUNDED] = frozenset()
+    """The positions of those of them that it has received; see `sending.host.shortfall`."""
+    growing: Annotated[frozenset[Count], BOUNDED] = frozenset()
+    """The positions of the files of which it has only the start."""
+    spared: Annotated[frozenset[Count], BOUNDED] = frozenset()
+    """A position below each NAME whose files it has kept, because that source is empty."""
+    undeleted: Count = 0
+    """How many files it would have deleted if everything had arrived."""
+    path: Annotated[bytes, Meta(max_length=8192)] = b""
+    """See `HostStatus.path`."""
 
 
 class Finish(Message, frozen=True):

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from gossipcache.ssh.messages.common import Count, Message
-from gossipcache.ssh.messages.send import Done
+from gossipcache.ssh.messages.common import Count, Done, Message
 
 
 class Export(Message, frozen=True):

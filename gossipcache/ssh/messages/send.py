@@ -28,13 +28,14 @@ from blake3 import blake3
 from msgspec import Meta, Struct
 
 from gossipcache.model.path_filter import PathFilter
-from gossipcache.model.results import ChangeAction
 from gossipcache.protocol.listing import Listing
 from gossipcache.ssh.messages.common import (
     BOUNDED,
     MAX_FIXED_MESSAGE_BYTES,
     MAX_LANES,
+    MAX_SOURCE_MESSAGE_BYTES,
     Count,
+    Done,
     Failed,
     Message,
     Text,
@@ -51,8 +52,6 @@ STORE_BYTES = 2 * 2**20
 """What a host's temporary node needs besides the parts, mostly for its index."""
 MAX_COMPARE_BYTES = 2**28
 """The limit on the first message, which has the listing."""
-MAX_SOURCE_MESSAGE_BYTES = 2**26
-"""Enough for the compressed listing of `MAX_ENTRIES` files, and for the plan about them."""
 MAX_LISTED_DELETION_BYTES = 8 * 2**20
 """How much of `Done.changes` may be about paths that the sender does not know."""
 NO_DATA = memoryview(b"")
@@ -72,7 +71,7 @@ class Ping(Message, frozen=True):
 
 
 class CompareOptions(Struct, frozen=True, kw_only=True):
-    """What every host knows of the user's command."""
+    """What every host knows of the user's command, and of its source."""
 
     run_id: str
     delete: bool
@@ -87,6 +86,8 @@ class CompareOptions(Struct, frozen=True, kw_only=True):
     """Describes the user's command to those that have to wait for it."""
     slash_command: bytes | None
     """If the only path ends with a slash, the command without its destinations, for a hint."""
+    vanished: tuple[bytes, ...] = ()
+    """The paths that the source had before an outage, and has no longer."""
 
 
 class Compare(Message, frozen=True):
@@ -101,8 +102,6 @@ class Compare(Message, frozen=True):
     """A compressed listing with placeholder digests. Its paths start with the names being sent."""
     tunnel_port: int = 0
     """Where the tunnel starts on the host, unless that is the port of the sender's node."""
-    vanished: tuple[bytes, ...] = ()
-    """The paths that the source had before an outage, and has no longer."""
 
 
 class Blocked(Message, frozen=True):
@@ -304,37 +303,6 @@ class Receiving(Message, frozen=True):
     done_bytes: Count
     has_backlog: bool = False
     """Whether the host sets the pace of its stream, rather than the link."""
-
-
-class Done(Message, frozen=True):
-    """The output is complete. The host serves the others until `Finish`."""
-
-    added: Count = 0
-    updated: Count = 0
-    deleted: Count = 0
-    changes: Annotated[tuple[tuple[ChangeAction, bytes], ...], BOUNDED] = ()
-    """Listed only on request. A path need not be valid UTF-8, and so is no string."""
-    is_resumed: bool = False
-    is_tunneled: bool = False
-    port: Count = 0
-    unreached: Annotated[frozenset[Text], BOUNDED] = frozenset()
-    """The ids of the nodes that it has tried to download from, but could not connect to."""
-    part_bytes: Annotated[dict[Text, Count], BOUNDED] = {}  # noqa: RUF012
-    """How much it has downloaded of each part."""
-    wire_bytes: Count = 0
-    """The total of `part_bytes` after compression."""
-    skipped: Count = 0
-    """How many paths of the source it has left as they were."""
-    refused: Annotated[frozenset[Count], BOUNDED] = frozenset()
-    """The positions of those of them that it has received; see `host.shortfall`."""
-    growing: Annotated[frozenset[Count], BOUNDED] = frozenset()
-    """The positions of the files of which it has only the start."""
-    spared: Annotated[frozenset[Count], BOUNDED] = frozenset()
-    """A position below each NAME whose files it has kept, because that source is empty."""
-    undeleted: Count = 0
-    """How many files it would have deleted if everything had arrived."""
-    path: Annotated[bytes, Meta(max_length=8192)] = b""
-    """See `HostStatus.path`."""
 
 
 class FeedOptions(Struct, frozen=True):

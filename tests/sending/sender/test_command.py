@@ -24,8 +24,8 @@ from gossipcache.errors import (
     UsageError,
 )
 from gossipcache.ssh.codec import encode_message
-from gossipcache.ssh.messages.common import Finish, Hello, Message
-from gossipcache.ssh.messages.send import Done, Inventory, Shared
+from gossipcache.ssh.messages.common import Done, Finish, Hello, Message
+from gossipcache.ssh.messages.send import Inventory, Shared
 from gossipcache.transfer.upload.server import PieceServer
 from tests.fakes.hosts import (
     MIB,

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from gossipcache.sending.sender.sharing import HostTraffic, find_separated_hosts
-from gossipcache.ssh.messages.send import HOST_PORT, Done
+from gossipcache.ssh.messages.common import Done
+from gossipcache.ssh.messages.send import HOST_PORT
 
 PART_BYTES = 20 * 2**20
 
