@@ -116,7 +116,7 @@ class OutputComparison:
         # Existing files may turn out to be kept, so they get a staging directory only on demand.
         if not self._options.dry_run:
             for parent in dict.fromkeys(parts[:-1] for parts in new):
-                self._staging_dirs.check_writable(parent)
+                self._staging_dirs.create_early(parent)
         self.reserved |= dict.fromkeys((*new, *existing))
         self.replacing |= existing
 
@@ -125,11 +125,13 @@ class OutputComparison:
         if self.replacing and not self._options.overwrite:
             raise Conflict(self._describe_existing(list(self.replacing)), FILE_EXISTS_HINT)
 
-    def check_writable(self, is_skipped: Callable[[PathParts], bool] = lambda _: False) -> None:
-        """Raise `NotPermitted` if an entry that was not kept is in a read-only directory."""
+    def create_staging_dirs(
+        self, is_skipped: Callable[[PathParts], bool] = lambda _: False
+    ) -> None:
+        """Create those for the entries that were not kept; see `StagingDirs.create_early`."""
         written = filterfalse(is_skipped, self.reserved)
         for parent in dict.fromkeys(parts[:-1] for parts in written):
-            self._staging_dirs.check_writable(parent)
+            self._staging_dirs.create_early(parent)
 
     def get_action(self, parts: PathParts) -> Literal["added", "updated"] | None:
         """Return what `commit` will do to a reserved path, or None if it is already right."""

@@ -197,7 +197,7 @@ class StagedEntries:
             parent, _ = self._ensure_parent_dir(parts)
             attributes = FileAttributes(executable=True, private=parts in self._private_dirs)
             mode = self._choose_mode(parts, parent, attributes)
-            self._staged_dirs[parts] = staged = self.locate(parts)
+            self._staged_dirs[parts] = staged = self.assign_location(parts)
             self._dirs.mkdir(staged)
             self.created[parts] = "directory"
             self._pending_modes[parts] = mode
@@ -216,11 +216,11 @@ class StagedEntries:
         for directory in reversed(missing):
             self.mkdir(directory)
         if parts in self._reserved:
-            return self._staging_dirs.ensure(parts[:-1]), self.locate(parts)[-1]
+            return self._staging_dirs.ensure(parts[:-1]), self.assign_location(parts)[-1]
         return self._dirs.open(self._staged_dirs[parts[:-1]]), parts[-1]
 
-    def locate(self, parts: PathParts) -> PathParts:
-        """Translate a destination path to its location in a staging directory."""
+    def assign_location(self, parts: PathParts) -> PathParts:
+        """Return where a destination path is staged. The first call gives it a name there."""
         if parts in self._reserved:
             name = self._names.setdefault(parts, f"{STAGED_ENTRY_PREFIX}{len(self._names)}")
             return (*parts[:-1], self._staging_dirs.name, name)
@@ -231,16 +231,16 @@ class StagedEntries:
         if self._sync:
             self.bulk_sync(self.created, min_count=_MIN_BULK_SYNC_COUNT)
             for parts, kind in reversed(self.created.items()):
-                self._dirs.sync_entry(self.locate(parts), kind)
+                self._dirs.sync_entry(self.assign_location(parts), kind)
             self._staging_dirs.sync()
         while self._pending_mtimes:
             parts, mtime_ns = self._pending_mtimes.popitem()
-            staged = self.locate(parts)
+            staged = self.assign_location(parts)
             self._dirs.open(staged[:-1]).set_mtime(staged[-1], mtime_ns)
         # Go bottom-up, because the umask may leave a directory inaccessible to us.
         while self._pending_modes:
             parts, mode = self._pending_modes.popitem()
-            staged = self.locate(parts)
+            staged = self.assign_location(parts)
             self._dirs.open(staged[:-1]).set_mode(staged[-1], mode)
 
     def bulk_sync(self, entries: Collection[PathParts], *, min_count: int) -> None:
@@ -252,4 +252,4 @@ class StagedEntries:
     def sync_files(self, entries: Iterable[PathParts]) -> None:
         """Flush those `entries` that are staged files, so that what they supersede can go."""
         files = (parts for parts in entries if self.created.get(parts) == "file")
-        self._disk.sync_all(self._dirs.locate(self.locate(parts)) for parts in files)
+        self._disk.sync_all(self._dirs.locate(self.assign_location(parts)) for parts in files)

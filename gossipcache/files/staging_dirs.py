@@ -33,10 +33,10 @@ class StagingDirs:
         self.name = staging_dir_name(token)
         self._created: dict[PathParts, None] = {}
 
-    def check_writable(self, parent: PathParts) -> None:
-        """Raise `NotPermitted` now if we may not write in `parent`.
+    def create_early(self, parent: PathParts) -> None:
+        """Create the staging directory now, to raise `NotPermitted` before any download.
 
-        Except in a dry run, this creates the staging directory, which is the only sure test.
+        That is the only sure test of the permissions. A dry run asks the kernel instead.
         """
         if self._options.dry_run:
             if not self._dirs.open(parent).is_writable():
