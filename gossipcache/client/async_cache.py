@@ -5,9 +5,9 @@ from __future__ import annotations
 import io
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial, wraps
-from pathlib import Path
+from pathlib import Path, PurePath
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeVar, overload
 
 from anyio import CapacityLimiter, from_thread, get_cancelled_exc_class, to_thread
@@ -34,7 +34,7 @@ from gossipcache.model.results import (
     LocalEntry,
     ProgressCallback,
 )
-from gossipcache.requests import TaskQuery
+from gossipcache.requests import TaskQuery, Version
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -163,16 +163,44 @@ class AsyncCache:
                 failure = error  # The portal would wrap it in an exception group.
         raise failure
 
+    @overload
+    def open(
+        self,
+        name: str,
+        mode: Literal["rb"] = "rb",
+        *,
+        tag: str = "",
+        path: str | PurePath | None = None,
+        whole: bool = True,
+        digest: str | None = None,
+        publisher: str | None = None,
+        version: Version | None = None,
+    ) -> AbstractAsyncContextManager[AsyncEntryFile]: ...
+
+    @overload
+    def open(
+        self,
+        name: str,
+        mode: Literal["wb", "xb"],
+        *,
+        tag: str = "",
+        ttl_s: float | None = None,
+        copies: int | None = None,
+        no_wait: bool = False,
+        pin: bool = False,
+        if_digest: str | None = None,
+    ) -> AbstractAsyncContextManager[AsyncEntryFile]: ...
+
     @asynccontextmanager
     async def open(
-        self, name: str, mode: Literal["rb", "wb", "xb"] = "rb", **options: Any
+        self, name: str, mode: Literal["rb", "wb", "xb"] = "rb", *, tag: str = "", **options: Any
     ) -> AsyncIterator[AsyncEntryFile]:
         """Open an entry for the duration of an `async with` block; see `Cache.open`.
 
         A cancelled write publishes nothing. The file is unusable after a cancelled call.
         """
         cache = self._cache._clone()
-        file = await _call_in_thread(cache, lambda: cache.open(name, mode, **options))
+        file = await _call_in_thread(cache, lambda: cache.open(name, mode, tag=tag, **options))
         try:
             yield AsyncEntryFile(cache, file)
             await _call_in_thread(cache, lambda: file.__exit__(None, None, None))

@@ -27,6 +27,7 @@ def test_reads_ignore_trailing_slash_but_delete_does_not(
 ) -> None:
     assert run("delete", "model/").code == EntryNotFound.exit_code
     assert run("--json", "stat", "model/").json["name"] == "model"
+    assert daemon.cache.stat("model/").name == "model"
     assert run("export", "model/").code == 0
     daemon.cache.export("model/inner/", "./")
     assert Path("model/inner/weights").read_text() == Path("inner/weights").read_text() == "new"

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import inspect
+from collections.abc import Callable
+from typing import get_overloads
 
 import click
 import pytest
@@ -78,3 +80,11 @@ def test_every_cli_option_has_library_counterpart(cls: type, command: str) -> No
 
 def test_unknown_option_has_no_counterpart() -> None:
     assert not has_counterpart(Cache, "pin", click.Option(["--new-option"]))
+
+
+def test_async_open_takes_the_arguments_of_open() -> None:
+    def describe(method: Callable[..., object]) -> list[object]:
+        return [inspect.signature(variant).parameters for variant in get_overloads(method)]
+
+    assert describe(Cache.open)
+    assert describe(AsyncCache.open) == describe(Cache.open)
