@@ -41,12 +41,6 @@ class StatCacheFile:
                 return msgspec.msgpack.decode(body, type=StatCache)
         return StatCache()
 
-    def is_newer_than(self, path: bytes) -> bool:
-        """Return whether the entry at `path` exists, and has not changed since the last `save`."""
-        with suppress(OSError):
-            return os.lstat(path).st_ctime_ns <= self._path.stat().st_mtime_ns
-        return False
-
     def save(self, cache: StatCache) -> None:
         """Save `cache` if the disk allows it, and remove the caches that are no longer used."""
         body = msgspec.msgpack.encode(cache)

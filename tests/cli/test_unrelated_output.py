@@ -12,7 +12,7 @@ import pytest
 
 from gossipcache.client.export.command import build_export_request
 from gossipcache.client.export.output_cache import OutputStatCache
-from gossipcache.errors import UsageError
+from gossipcache.errors import Conflict, UsageError
 from gossipcache.files.reserved_names import staging_dir_name
 from gossipcache.files.stat_cache import CLOCK_TICK_NS
 from gossipcache.files.stat_cache_files import StatCacheFile
@@ -217,14 +217,38 @@ def test_export_that_has_removed_old_files_does_not_vouch_for_foreign_directory(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("is_moved_there", [False, True])
 def test_export_of_another_name_does_not_vouch_for_directory_that_was_reused(
-    daemon: EmbeddedDaemon, tmp_path: Path
+    daemon: EmbeddedDaemon, tmp_path: Path, is_moved_there: bool
 ) -> None:
-    output = tmp_path / "output"
+    output, names = tmp_path / "output", ("data/new", "thesis/chapter")
+    older = fill(tmp_path / "older", *names)
     for cid in ("old", "new"):
         publish(daemon, f"data/{cid}", cid=cid)
     daemon.cache.export("old", output)
     time.sleep(CLOCK_TICK_NS / 10**9)
-    fill(output, "data/mine", "thesis/chapter")
+    if is_moved_there:
+        shutil.rmtree(output)
+        older.rename(output)
+    else:
+        fill(output, *names)
+    (output / "data/new").write_text("mine")
+    with pytest.raises(Conflict):  # Its hint advises `delete`, and it saves the stat cache.
+        daemon.cache.export("new", output)
     with pytest.raises(UsageError):
         daemon.cache.export("new", output, delete=True)
+
+
+def test_directory_that_appears_during_the_first_export_is_not_foreign(
+    daemon: EmbeddedDaemon, tmp_path: Path
+) -> None:
+    output = tmp_path / "output"
+    request = build_export_request(TaskQuery("model"), str(output))
+    stat_cache = OutputStatCache(daemon.home, request, is_tree=True)
+    stat_cache.known.retain([b"config.json"])
+    fill(output, "config.json", "logs/today")
+
+    stat_cache.record_export()
+    stat_cache.save()
+
+    assert StatCacheFile(daemon.home, "export", output).load().foreign_paths == ()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterable
+from contextlib import suppress
 
 from msgspec.structs import replace
 
@@ -27,7 +28,7 @@ class OutputStatCache:
         self._name = os.fsencode(request.path.name)
         self._file = StatCacheFile(home, "export", request.path)
         self._saved = self._file.load()
-        self._guard = DeleteGuard(request, self._file, self._saved)
+        self._guard = DeleteGuard(request, self._saved)
         trusted = StatCache() if request.checksum else self._saved
         self.known = KnownFiles(trusted, time.time_ns, time.sleep)
 
@@ -40,8 +41,13 @@ class OutputStatCache:
         """Note that the directory holds the exported name; see `delete_guard`."""
         top_names, parents = list_top_names(self.known.paths), list_parent_paths(self.known.paths)
         foreign_paths = self._guard.iter_foreign_paths(set(parents))
+        inode = 0
+        with suppress(OSError):  # Another program may have removed the output already.
+            inode = os.stat(self._request.path).st_ino
         self._saved = replace(
             self._saved,
+            exported_at_ns=time.time_ns(),
+            inode=inode,
             cid=self._request.task.cid,
             top_names=list_top_names([*top_names, *other_paths]),
             foreign_paths=tuple(sorted(set(foreign_paths))),
