@@ -467,15 +467,17 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         others = [item for item in paths if item not in literals]
         if others:
             expanded |= set(super().expand_path(others, recursive, maxdepth, **options))
-        return sorted(expanded)
+        # A tag can stand after any component, so one file may have several spellings.
+        spellings = {_split_tag(path): path for path in sorted(expanded)}
+        return [spellings[key] for key in sorted(spellings)]
 
     def glob(self, path: str, maxdepth: int | None = None, **options: Any) -> Any:
         """Return the paths that match the pattern `path`, among the names that have its tag."""
         _, tag = _split_tag(path)
-        if not tag:
-            return super().glob(path, maxdepth, **options)
-        is_detailed = options.pop("detail", False)
         pattern = re.sub(_TAG_PATTERN, "", _move_slash_behind_tag(path))
+        if not tag:
+            return super().glob(pattern, maxdepth, **options)
+        is_detailed = options.pop("detail", False)
         matches = _TaggedNames(self, tag).glob(pattern, maxdepth, detail=True, **options)
         found = {}
         for name, info in matches.items():
@@ -652,7 +654,10 @@ def _move_slash_behind_tag(path: Any) -> Any:
 
 def _remove_tags(paths: list[str]) -> list[str]:
     """Return the names as absolute paths. A copy gets the tag of its destination."""
-    return [f"/{_split_tag(path)[0]}" for path in paths]
+    names = [f"/{_split_tag(path)[0]}" for path in paths]
+    if len(set(names)) < len(paths):
+        raise ValueError("cannot copy several tags of a name to one place\nhint: name each target")
+    return names
 
 
 def _join_tag(name: str, tag: str) -> str:

@@ -608,3 +608,12 @@ def test_file_keeps_its_name_in_a_tagged_directory(
     files.put(str(tmp_path / "b"), directory.replace("to", "up"))
     files.mv(source, directory)
     assert [(task.name, task.tag) for task in node.list()] == [("to/a", "v2"), ("up/b", "v2")]
+
+
+@pytest.mark.slow
+def test_tagged_sources_reach_their_targets_once(files: Any, node: LocalNode) -> None:
+    files.pipe({"d/s/b?tag=v1": b"1", "d/s/b?tag=v2": b"2"})
+    with pytest.raises(ValueError, match="several tags"):
+        files.copy(["d/s/b?tag=v1", "d/s/b?tag=v2"], "to/")
+    files.mv("d/**?tag=v1", "to/?tag=v1", recursive=True)
+    assert [(task.name, task.tag) for task in node.list()] == [("d/s/b", "v2"), ("to/s/b", "v1")]
