@@ -7,18 +7,9 @@ import pwd
 from contextlib import suppress
 from pathlib import Path
 
-from gossipcache.home.directory import (
-    Home,
-    find_existing_ancestor,
-    get_per_host_home_name,
-)
-from gossipcache.home.host import (
-    is_on_network_file_system,
-)
-from gossipcache.home.private_files import (
-    get_user_temp_path,
-    require_owned_by_user,
-)
+from gossipcache.home.directory import Home, find_existing_ancestor, get_per_host_home_name
+from gossipcache.home.host import is_on_network_file_system
+from gossipcache.home.private_files import get_user_temp_path, require_owned_by_user
 
 
 def resolve_home(path: str | None) -> Home:
