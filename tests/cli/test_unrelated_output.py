@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 import shlex
 import shutil
+import subprocess
 import time
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -188,6 +190,25 @@ def test_export_vouches_for_its_directories_when_next_checkpoint_has_another_nam
 
 
 @pytest.mark.slow
+def test_export_still_vouches_for_its_directories_after_a_failed_one_and_a_chmod(
+    daemon: EmbeddedDaemon, tmp_path: Path
+) -> None:
+    output = tmp_path / "served"
+    for step in (100, 200):
+        source = fill(tmp_path / "source", f"run/step-{step}/state")
+        (source / "run/latest").write_text(str(step))
+        daemon.cache.import_file(source, f"step-{step}")
+    daemon.cache.export("step-100", output)
+    time.sleep(CLOCK_TICK_NS / 10**9)
+    with pytest.raises(Conflict):  # Its hint advises `delete`.
+        daemon.cache.export("step-200", output)
+    for path in output.rglob("*"):
+        path.chmod(0o755)
+    daemon.cache.export("step-200", output, delete=True)
+    assert set(os.listdir(output / "run")) == {"latest", "step-200"}
+
+
+@pytest.mark.slow
 def test_export_of_another_name_does_not_vouch_for_foreign_directory(
     daemon: EmbeddedDaemon, tmp_path: Path
 ) -> None:
@@ -237,6 +258,30 @@ def test_export_of_another_name_does_not_vouch_for_directory_that_was_reused(
         daemon.cache.export("new", output)
     with pytest.raises(UsageError):
         daemon.cache.export("new", output, delete=True)
+
+
+@pytest.mark.slow
+def test_export_of_another_name_does_not_vouch_for_another_disk_at_its_mount_point(
+    daemon: EmbeddedDaemon, tmp_path: Path
+) -> None:
+    output, other_disk = fill(tmp_path / "output"), fill(tmp_path / "other")
+    for cid in ("old", "new"):
+        publish(daemon, f"data/{cid}", cid=cid)
+    with ExitStack() as stack:
+
+        def mount(*arguments: str | Path) -> None:
+            if subprocess.run(["mount", *arguments], check=False).returncode:
+                pytest.skip("needs root")
+            stack.callback(subprocess.check_call, ["umount", "--lazy", arguments[-1]])
+
+        for path in (output, other_disk):  # Their roots have the same inode.
+            mount("-t", "tmpfs", "-o", "mode=755", "none", path)
+        fill(other_disk / "data", "mine")
+        fill(other_disk / "thesis", "chapter")
+        daemon.cache.export("old", output)
+        mount("--bind", other_disk, output)
+        with pytest.raises(UsageError):
+            daemon.cache.export("new", output, delete=True)
 
 
 def test_directory_that_appears_during_the_first_export_is_not_foreign(

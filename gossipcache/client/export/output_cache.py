@@ -5,11 +5,10 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterable
-from contextlib import suppress
 
 from msgspec.structs import replace
 
-from gossipcache.client.export.delete_guard import DeleteGuard
+from gossipcache.client.export.delete_guard import DeleteGuard, sample_files
 from gossipcache.files.known_files import KnownFiles
 from gossipcache.files.stat_cache import CachedFile, StatCache
 from gossipcache.files.stat_cache_files import StatCacheFile
@@ -41,13 +40,9 @@ class OutputStatCache:
         """Note that the directory holds the exported name; see `delete_guard`."""
         top_names, parents = list_top_names(self.known.paths), list_parent_paths(self.known.paths)
         foreign_paths = self._guard.iter_foreign_paths(set(parents))
-        inode = 0
-        with suppress(OSError):  # Another program may have removed the output already.
-            inode = os.stat(self._request.path).st_ino
         self._saved = replace(
             self._saved,
-            exported_at_ns=time.time_ns(),
-            inode=inode,
+            sampled_files=sample_files(os.fsencode(self._request.path), self.known.paths),
             cid=self._request.task.cid,
             top_names=list_top_names([*top_names, *other_paths]),
             foreign_paths=tuple(sorted(set(foreign_paths))),
