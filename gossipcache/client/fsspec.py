@@ -295,7 +295,10 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
                 raise PermissionError(errno.EPERM, "cannot move the root directory", source)
             is_recursive = recursive or not self._is_pattern(source)
             paths = self._pair_paths(source, target, is_recursive, maxdepth, self.isdir)
-            steps += self._plan_copy(*paths, keep_directories=maxdepth is None)
+            planned = self._plan_copy(*paths, keep_directories=maxdepth is None)
+            for step in planned:
+                self._check_untagged_target(step, target)
+            steps += planned
         in_use = {(step.task.name, step.task.tag) for step in steps}
         for task, target in steps:
             if task.path:
@@ -307,6 +310,17 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         for task, (name, tag) in steps:
             with _translate_errors(task.name):
                 self._cache.move(task.name, name, task.tag, to_tag=tag, replace=True)
+
+    def _check_untagged_target(self, step: _CopyStep, given_target: Any) -> None:
+        """Raise `FileExistsError` if a move would drop a tag, and replace an unnamed entry.
+
+        Otherwise, moving each tag of a name into one directory would leave only the last.
+        """
+        task, (name, tag) = step
+        drops_tag = task.tag and not tag
+        if drops_tag and name != self._strip_protocol(given_target) and self.exists(name):
+            message = "cannot move onto the entry without a tag; name it, or give the target a tag"
+            raise FileExistsError(errno.EEXIST, message, name)
 
     def _pair_paths(
         self,
@@ -653,7 +667,11 @@ def _move_slash_behind_tag(path: Any) -> Any:
 
 
 def _remove_tags(paths: list[str]) -> list[str]:
-    """Return the names as absolute paths. A copy gets the tag of its destination."""
+    """Return the names as absolute paths. A copy gets the tag of its destination.
+
+    Raises:
+        ValueError: If two paths differ only in their tag, so that their copies would collide.
+    """
     names = [f"/{_split_tag(path)[0]}" for path in paths]
     if len(set(names)) < len(paths):
         raise ValueError("cannot copy several tags of a name to one place\nhint: name each target")

@@ -617,3 +617,14 @@ def test_tagged_sources_reach_their_targets_once(files: Any, node: LocalNode) ->
         files.copy(["d/s/b?tag=v1", "d/s/b?tag=v2"], "to/")
     files.mv("d/**?tag=v1", "to/?tag=v1", recursive=True)
     assert [(task.name, task.tag) for task in node.list()] == [("d/s/b", "v2"), ("to/s/b", "v1")]
+
+
+@pytest.mark.slow
+def test_move_into_directory_spares_the_entry_without_a_tag(files: Any, node: LocalNode) -> None:
+    files.pipe({"m?tag=v1": b"1", "archive/m": b"kept"})
+    with pytest.raises(FileExistsError):
+        files.mv("m?tag=v1", "archive/")
+    assert files.cat("archive/m") == b"kept"
+    files.mv("m?tag=v1", "archive/m")
+    assert files.cat("archive/m") == b"1"
+    assert len(node.list()) == 1
