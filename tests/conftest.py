@@ -6,6 +6,7 @@ import gc
 import logging
 import os
 import signal
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -62,6 +63,29 @@ def bugs() -> Iterator[list[str]]:
     yield handler.errors
     logger.removeHandler(handler)
     assert not handler.errors, handler.errors[0]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def emptied_directories(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[None]:
+    """Empty the temporary directories of a module after its last test, unless a test has failed.
+
+    A full run writes more than 30 GiB, and pytest keeps the files of three runs. Its own
+    `tmp_path_retention_policy` does not suit us, because it gives the path of a removed directory
+    to the next test. A node that the tests of a module share would remember that path.
+    """
+    base = tmp_path_factory.getbasetemp()
+    earlier_directories = set(base.iterdir())
+    earlier_failures = request.session.testsfailed
+    yield
+    if request.session.testsfailed > earlier_failures:
+        return
+    for directory in set(base.iterdir()) - earlier_directories:
+        # Unlike `shutil.rmtree`, this stays out of other file systems and has no limit on depth.
+        command = ["find", str(directory), "-xdev", "-mindepth", "1", "-delete"]
+        # A test may leave files that an ordinary user cannot remove.
+        subprocess.run(command, stderr=subprocess.DEVNULL, check=False)
 
 
 @pytest.fixture(scope="module", autouse=True)
