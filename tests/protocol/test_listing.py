@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+import subprocess
+import sys
 import tracemalloc
 
 import msgspec
@@ -201,6 +203,38 @@ def test_decode_ignores_appended_fields_and_fills_in_missing_ones() -> None:
     assert decode_listing(msgspec.msgpack.encode(newer)) == listing
     older = [version, [entry[:5] for entry in entries]]
     assert decode_listing(msgspec.msgpack.encode(older)) == listing
+
+
+DECODE_IN_TWO_THREADS = """
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from gossipcache.protocol.listing import FileEntry, decode_listing
+
+def switch_threads(frame, event, _argument):
+    # While msgspec inspects an entry, it has not finished with the listing that contains it.
+    is_called_by_msgspec = event == "call" and frame.f_back.f_code is decode_listing.__code__
+    if is_called_by_msgspec and FileEntry in frame.f_locals.values():
+        print(len(pool.submit(decode_listing, encoded).result().entries))
+
+encoded = sys.stdin.buffer.read()
+with ThreadPoolExecutor(1) as pool:
+    sys.setprofile(switch_threads)
+    decode_listing(encoded)
+    sys.setprofile(None)
+"""
+
+
+@pytest.mark.slow
+def test_decode_succeeds_when_first_decode_is_interrupted_by_other_thread() -> None:
+    """Two imports of directories may meet like this in the workers of a node that has just started.
+
+    msgspec inspects a type once in each process, with Python code that may lose the GIL. Before
+    0.23, another thread then used the incomplete result, and caused a segmentation fault.
+    """
+    encoded = encode_listing(build_listing([file_entry(b"a"), DirectoryEntry(b"b")]))
+    command = [sys.executable, "-c", DECODE_IN_TWO_THREADS]
+    entry_counts = subprocess.check_output(command, input=encoded, timeout=60).split()
+    assert set(entry_counts) == {b"2"}
 
 
 def test_decode_rejects_appended_field_that_is_deeply_nested() -> None:
