@@ -259,9 +259,6 @@ WAITING_READERS = {
     "export --digest": Reader(
         raises(lambda case: export(overwrite=True, digest=case.digest)(case)), export()
     ),
-    "export --timeout": Reader(
-        raises(export(overwrite=True, timeout_s=LOOKUP_TIMEOUT_S), TIMEOUT_CODES), export()
-    ),
     # It asks no other machine, and promise 6 lets it return an old version from the cache.
     "export --local": Reader(
         raises(export(overwrite=True, local=True), [EntryNotFound.code]),
@@ -313,9 +310,6 @@ WAITING_READERS = {
     "open(path)": Reader(raises(partial(read_opened, path=LARGE_FILE)), kinds=DIRECTORY),
     "read": Reader(raises(lambda case: case.reader.read(case.name))),
     "read of a range": Reader(raises(read_first_byte)),
-    "read with a timeout": Reader(
-        raises(lambda case: case.reader.read(case.name, timeout_s=LOOKUP_TIMEOUT_S), TIMEOUT_CODES)
-    ),
     "AsyncCache.read": Reader(raises(read_asynchronously)),
     # The record alone says that a single file has no listing.
     "files": Reader(raises(lambda case: case.reader.files(case.name)), kinds=DIRECTORY),
@@ -327,6 +321,17 @@ WAITING_READERS = {
     "Hugging Face listing": Reader(request("/api/models/{case.name}/tree/main"), kinds=DIRECTORY),
 }
 """These wait for the holder to return."""
+
+TIMED_READERS = {
+    "export --timeout": Reader(
+        raises(export(overwrite=True, timeout_s=LOOKUP_TIMEOUT_S), TIMEOUT_CODES), export()
+    ),
+    "read with a timeout": Reader(
+        raises(lambda case: case.reader.read(case.name, timeout_s=LOOKUP_TIMEOUT_S), TIMEOUT_CODES)
+    ),
+}
+"""These wait until their timeout. They need a node of their own: behind hundreds of other reads,
+their time can run out before their download starts, and then the holder is not the cause."""
 
 PROBING_READERS = {
     "once": Reader(run_once, export(), keeps_output=False),
