@@ -10,7 +10,7 @@ import os
 import shutil
 import signal
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from itertools import product
@@ -152,7 +152,15 @@ def check_past(case: Case) -> None:
     assert read_files(case.output) == case.make_content(NEW)
 
 
-def check_read(row: Reader, case: Case) -> None:
+def has_dead_member(node: LocalNode) -> bool:
+    return any(member.state == "dead" for member in node.members())
+
+
+def check_read(row: Reader, case: Case, declared_dead: Future[None]) -> None:
+    if case.past in (Past.UNRELATED, Past.PATCH_BASE):
+        # A cached name waits only briefly for a quorum. Until the holder is declared dead, the read
+        # may therefore get the old version with a warning (promise 6), and never need the holder.
+        declared_dead.result()
     old_files = read_files(case.output)
     told = BackgroundCall(lambda: {"text": row.read(case)}).result(row.limit_s)["text"]
     if row.names_holder:
@@ -185,9 +193,10 @@ def lose_holder(rows: dict[str, Reader], signum: int, directory: Path) -> Iterat
             check_past(twin.case)
         running = Home(holder.home).read_running_node()
         assert running is not None
-        with fill_disks(cells.values()):
+        with fill_disks(cells.values()), ThreadPoolExecutor(1) as pool:
             os.kill(running.pid, signum)
-            yield {title: partial(check_read, *cell) for title, cell in cells.items()}
+            dead = pool.submit(wait_until, partial(has_dead_member, reader), "the holder is dead")
+            yield {title: partial(check_read, *cell, dead) for title, cell in cells.items()}
 
 
 @each_loss
