@@ -365,7 +365,8 @@ def _walk_subclasses(
 ) -> Iterator[type[errors.GossipcacheError]]:
     yield kind
     for subclass in kind.__subclasses__():
-        yield from _walk_subclasses(subclass)
+        if subclass.__module__ == errors.__name__:  # The others are private.
+            yield from _walk_subclasses(subclass)
 
 
 def main() -> None:
