@@ -1,4 +1,7 @@
-"""Tests that `--delete` does not empty a directory that has nothing to do with the content."""
+"""Tests that `--delete` does not empty a directory that has nothing to do with the content.
+
+`tests/promises/test_delete_histories.py` has the rule. These are the cases outside its table.
+"""
 
 from __future__ import annotations
 
@@ -179,17 +182,6 @@ def test_delete_refuses_foreign_directory_however_many_files_are_common(
 
 
 @pytest.mark.slow
-def test_export_vouches_for_its_directories_when_next_checkpoint_has_another_name(
-    daemon: EmbeddedDaemon, tmp_path: Path
-) -> None:
-    output = tmp_path / "served"
-    for step in (100, 200):
-        publish(daemon, "config.json", f"global_step{step}/state", cid=f"run/step-{step}")
-        daemon.cache.export(f"run/step-{step}", output, delete=True)
-    assert set(os.listdir(output)) == {"config.json", "global_step200"}
-
-
-@pytest.mark.slow
 def test_export_still_vouches_for_its_directories_after_a_failed_one_and_a_chmod(
     daemon: EmbeddedDaemon, tmp_path: Path
 ) -> None:
@@ -206,18 +198,6 @@ def test_export_still_vouches_for_its_directories_after_a_failed_one_and_a_chmod
         path.chmod(0o755)
     daemon.cache.export("step-200", output, delete=True)
     assert set(os.listdir(output / "run")) == {"latest", "step-200"}
-
-
-@pytest.mark.slow
-def test_export_of_another_name_does_not_vouch_for_foreign_directory(
-    daemon: EmbeddedDaemon, tmp_path: Path
-) -> None:
-    output = fill(tmp_path / "output", "thesis/chapter")
-    for cid in ("old", "new"):
-        publish(daemon, "a", "b", "c", cid=cid)
-    daemon.cache.export("old", output)
-    with pytest.raises(UsageError):
-        daemon.cache.export("new", output, delete=True)
 
 
 def test_export_that_has_removed_old_files_does_not_vouch_for_foreign_directory(
@@ -297,3 +277,38 @@ def test_directory_that_appears_during_the_first_export_is_not_foreign(
     stat_cache.save()
 
     assert StatCacheFile(daemon.home, "export", output).load().foreign_paths == ()
+
+
+def test_export_into_unrelated_directory_advises_a_slash(run: RunCli, data: Path) -> None:
+    fill(data, "notes")
+    (warning,) = run("--json", "export", "model", str(data)).json["warnings"]
+    assert run("export", "model", shlex.split(warning)[-1]).code == 0
+    assert (data / "model/config.json").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [".env", "README.md", "tokenizer"])
+def test_any_file_of_unrelated_directory_stays_protected(
+    daemon: EmbeddedDaemon, tmp_path: Path, name: str
+) -> None:
+    output = fill(tmp_path / "output", name)
+    publish(daemon, "config.json")
+    daemon.cache.export("model", output)
+    publish(daemon, "config.json", "tokenizer/vocab")
+    with pytest.raises(UsageError):
+        daemon.cache.export("model", output, delete=True)
+
+
+@pytest.mark.slow
+def test_remains_of_an_earlier_export_do_not_vouch_for_the_last_one(
+    daemon: EmbeddedDaemon, tmp_path: Path
+) -> None:
+    output = tmp_path / "output"
+    publish(daemon, "train.py", "setup.py", cid="code")
+    publish(daemon, "weights")
+    for cid in ("code", "model"):
+        daemon.cache.export(cid, output)
+    (output / "weights").unlink()
+    fill(output / "results", "thesis")
+    with pytest.raises(UsageError):
+        daemon.cache.export("model", output, delete=True)
