@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -34,9 +35,13 @@ class OutputOptions:
     """Whether a read-only file with several names may be a cached one, and so have its time."""
     may_make_room: bool = False
     """Whether the caller deals with a full disk before it stages anything."""
+    check_output: Callable[[], None] = lambda: None
+    """Raises `DirectoryMoved` if the path no longer leads to what the user meant to update."""
 
     @classmethod
-    def from_request(cls, request: ExportRequest) -> OutputOptions:
+    def from_request(
+        cls, request: ExportRequest, check_output: Callable[[], None] = lambda: None
+    ) -> OutputOptions:
         return cls(
             umask=request.umask,
             overwrite=request.overwrite or request.delete or request.dry_run,
@@ -45,6 +50,7 @@ class OutputOptions:
             path_filter=request.path_filter,
             dry_run=request.dry_run,
             may_have_links=True,
+            check_output=check_output,
         )
 
 

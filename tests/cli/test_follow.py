@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from gossipcache.errors import Conflict, UsageError
+from gossipcache.errors import Conflict, NodeUnreachable, UsageError
 from tests.cli.conftest import RunCli
 from tests.embedded import EmbeddedDaemon
 
@@ -33,3 +33,19 @@ def test_command_fails_when_name_is_path_inside_directory(
     daemon.cache.import_file(source, "x")
     assert run(command, "x/file").code == UsageError.exit_code
     assert daemon.cache.pins() == ()
+
+
+def test_follow_does_not_retry_when_output_was_put_back(
+    run: RunCli, daemon: EmbeddedDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    output = tmp_path / "output"
+
+    def put_back_and_fail(*_arguments: object) -> None:
+        assert not output.exists(), "it has tried again"
+        output.write_text("known good")
+        raise NodeUnreachable("the holder is off")
+
+    daemon.cache.import_bytes(b"data", "x")
+    monkeypatch.setattr("gossipcache.cli.follow.export", put_back_and_fail)
+    monkeypatch.setattr("gossipcache.cli.follow.INITIAL_BACKOFF_S", 0)
+    assert run("follow", "x", str(output)).code == Conflict.exit_code

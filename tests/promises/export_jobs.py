@@ -162,9 +162,7 @@ class Job:
         """Import a new version under any name, and return its digest."""
         source = self._directory / f"source-{len(self.versions)}"
         self.versions.append(self._make_version())
-        for path, data in self.versions[-1].items():
-            (source / path).parent.mkdir(parents=True, exist_ok=True)
-            (source / path).write_bytes(data)
+        write_files(source, self.versions[-1])
         return node.import_file(source, name, replace=True, timeout_s=LIMIT_S).digest
 
     def _make_version(self) -> Files:
@@ -252,6 +250,12 @@ def read_files(path: Path) -> Files:
         for file in (path, *path.rglob("*"))
         if file.is_file() and ".gossipcache" not in str(file.relative_to(path))
     }
+
+
+def write_files(root: Path, files: Files) -> None:
+    for path, data in files.items():
+        (root / path).parent.mkdir(parents=True, exist_ok=True)
+        (root / path).write_bytes(data)
 
 
 def remove(path: Path) -> None:

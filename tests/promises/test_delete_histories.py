@@ -14,7 +14,6 @@ To save time, no step follows itself.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -24,7 +23,7 @@ import pytest
 from gossipcache import Cache
 from gossipcache.errors import UsageError
 from tests.embedded import EmbeddedDaemon
-from tests.promises.export_jobs import read_files
+from tests.promises.export_jobs import read_files, write_files
 
 
 @dataclass(frozen=True)
@@ -50,12 +49,6 @@ STARTS: dict[str, set[str]] = {
 }
 
 
-def write_files(directory: Path, paths: Iterable[str]) -> None:
-    for path in paths:
-        (directory / path).parent.mkdir(parents=True, exist_ok=True)
-        (directory / path).write_text(path)
-
-
 def has_common_name(paths: set[str], others: set[str]) -> bool:
     top_names = {Path(path).parts[0] for path in paths}
     return any(Path(path).parts[0] in top_names for path in others)
@@ -75,10 +68,10 @@ class History:
         self._names_before_result: list[str] = []
         self.is_redundant = False
         """Whether a `delete` has removed nothing. Another history omits that step, or its flag."""
-        write_files(output, start)
+        write_files(output, dict.fromkeys(start, b"mine"))
 
     def add_result(self) -> None:
-        write_files(self._output, [RESULT])
+        write_files(self._output, {RESULT: b"mine"})
         self._paths.add(RESULT)
         self._names_before_result = list(self._names)
 
@@ -125,7 +118,7 @@ def test_delete_follows_the_rule_after_every_short_history(
 ) -> None:
     for content in (OLD_MODEL, NEW_MODEL, CHECKPOINT, DATASET):
         source = tmp_path / "sources" / content.name / content.tag
-        write_files(source, content.paths)
+        write_files(source, dict.fromkeys(content.paths, b"exported"))
         daemon.cache.import_file(source, content.name, content.tag)
     pending: deque[list[str]] = deque([[]])
     while pending:

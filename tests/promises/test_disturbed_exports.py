@@ -6,7 +6,7 @@ The table is `KINDS` times `DISTURBANCES`. Each cell has to meet these condition
 - After a success, the output is one whole version, and no older than the command.
 - After a failure, it is no mix of versions.
 - A harmless disturbance does not make it fail. `follow` runs its hook, and takes a later version.
-- An output that was moved aside stays as it was.
+- An output that was moved aside stays as it was. So does one that was put in its place.
 - The same command then brings the output up to date, and leaves nothing else behind.
 """
 
@@ -26,7 +26,7 @@ import pytest
 
 from gossipcache.client.export.plan import Route
 from gossipcache.client.export.update import MAX_COMPARISON_AGE_S
-from gossipcache.errors import NoSpace
+from gossipcache.errors import Conflict, NoSpace
 from gossipcache.testing import LocalNode, cluster
 from tests.e2e.cluster import THROTTLED_RATE, wait_until
 from tests.forkserver import PYTHON_MODULE_COMMAND, run_forked
@@ -38,6 +38,7 @@ from tests.promises.export_jobs import (
     Kind,
     read_files,
     remove,
+    write_files,
 )
 from tests.promises.table import check_cells
 
@@ -105,6 +106,15 @@ def edit_kept_file(job: Job) -> None:
     wait_until(lambda: time.time() > trusted_until, "the comparison is old")
 
 
+def put_back(job: Job) -> None:
+    """Replace the output with a copy of the first version, as an operator's rollback does."""
+    known_good = job.backup.with_name("known-good")
+    write_files(known_good, job.kind.select(job.versions[0]))
+    if job.kind.has_old_version:
+        job.output.rename(job.backup)
+    known_good.rename(job.output)
+
+
 def start_rival(job: Job, name: str | None = None) -> None:
     rival = job.start("get" if job.kind.command == "get" else "export", name)
     wait_until(
@@ -154,6 +164,8 @@ class Disturbance:
     of_job: Callable[[Job], object] = lambda job: None
     of_nodes: Callable[[LocalNode, LocalNode], object] = lambda holder, worker: None
     is_harmless: bool = False
+    is_conflict: bool = False
+    """Whether the command has to fail, and to leave the first version in the output."""
     applies_to: Callable[[Kind], bool] = lambda kind: True
 
 
@@ -172,6 +184,7 @@ DISTURBANCES = {
         is_harmless=True,
         applies_to=has_old_output,
     ),
+    "put-back": Disturbance(of_job=put_back, is_conflict=True, applies_to=has_path),
     "add-file": Disturbance(
         prepare=lambda job: locate_logs(job).mkdir(),
         of_job=lambda job: (locate_logs(job) / "added").write_text("log"),
@@ -260,7 +273,10 @@ def check_outcome(job: Job, command: Command, disturbance: Disturbance) -> None:
     files = job.read_output()  # The server's own files may stay or go.
     found = job.identify({path: data for path, data in files.items() if "logs/" not in path})
     allowed: list[int | str] = [*range(1, len(job.versions))]
-    if not command.has_succeeded:
+    if disturbance.is_conflict:
+        assert command.process.poll() == Conflict.exit_code, command.printed
+        allowed = [0]
+    elif not command.has_succeeded:
         allowed += [0, "nothing"]
     elif job.current is job.versions[0]:
         allowed += [0]

@@ -67,7 +67,10 @@ class CorruptCopy(Struct, frozen=True):
 
 
 def fetch_and_write(
-    client: ControlClient, request: ExportRequest, on_progress: ProgressCallback | None
+    client: ControlClient,
+    request: ExportRequest,
+    on_progress: ProgressCallback | None,
+    check_output: Callable[[], None],
 ) -> ExportResult:
     """Have the node fetch all of the content, and write it to `request.path`."""
     path = str(request.path)
@@ -78,12 +81,12 @@ def fetch_and_write(
     # Import these modules while we wait for the node.
     with closing(ThreadCall(partial(_import_writers, is_directory=os.path.isdir(path)))):
         unverified = replace(fetch, defer_verification=True)
-        outcome = _fetch_and_write_once(client, request, unverified, on_progress)
+        outcome = _fetch_and_write_once(client, request, unverified, on_progress, check_output)
     if isinstance(outcome, CorruptCopy):
         # The node repairs its copy if it verifies that before it responds.
         timeout_s = shorten_timeout(fetch.timeout_s, time.monotonic() - started)
         fetch = replace(fetch, timeout_s=timeout_s)
-        outcome = _fetch_and_write_once(client, request, fetch, on_progress)
+        outcome = _fetch_and_write_once(client, request, fetch, on_progress, check_output)
     if isinstance(outcome, CorruptCopy):
         raise outcome.error
     return outcome
@@ -147,6 +150,7 @@ def _fetch_and_write_once(
     request: ExportRequest,
     fetch: FetchRequest,
     on_progress: ProgressCallback | None,
+    check_output: Callable[[], None],
 ) -> ExportResult | CorruptCopy:
     """Write to `request.path`, which stays as it was if the content is corrupt."""
     near = PurePath(get_scratch_directory()) if request.dry_run else request.path
@@ -161,7 +165,7 @@ def _fetch_and_write_once(
             scratch = stack.enter_context(open_scratch_file_near(OsDisk(), near, token))
             content = fetch_content(client, fetch, on_progress, request.path, stack, scratch)
         try:
-            return _write_content(client.home, request, content, token)
+            return _write_content(client.home, request, content, token, check_output)
         except (IntegrityError, OSError) as error:
             if not is_repairable(content.result, error):
                 raise
@@ -176,7 +180,11 @@ def is_repairable(result: FetchResult, error: IntegrityError | OSError) -> bool:
 
 
 def _write_content(
-    home: Home, request: ExportRequest, content: FetchedContent, token: str
+    home: Home,
+    request: ExportRequest,
+    content: FetchedContent,
+    token: str,
+    check_output: Callable[[], None],
 ) -> ExportResult:
     """Write `content` with the help of the output's stat cache, unless it is a small file."""
     result = content.result
@@ -189,6 +197,7 @@ def _write_content(
         token=token,
         is_scratch=content.is_scratch,
         wait_until_verified=content.wait_until_verified,
+        check_output=check_output,
     )
     is_tree = result.listing_size > 0
     if not is_tree and result.size < MIN_COMPARED_BYTES:
@@ -219,6 +228,7 @@ def write_output(
     token: str,
     is_scratch: bool,
     wait_until_verified: Callable[[], None] = lambda: None,
+    check_output: Callable[[], None] = lambda: None,
     checker: OutputChecker | None = None,
     known: KnownFiles | None = None,
 ) -> ExportResult:
@@ -233,7 +243,7 @@ def write_output(
         checker=checker,
         known=known,
     )
-    options = OutputOptions.from_request(request)
+    options = OutputOptions.from_request(request, check_output)
     link = result.may_link
     with compare_output(disk, content, request.path, options, token=token, link=link) as writer:
         method = "copy" if options.dry_run else writer.write(content, link=link)

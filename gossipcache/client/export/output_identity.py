@@ -1,0 +1,75 @@
+"""Notice that other files have taken the place of an output, as after a rollback by hand.
+
+The user's `overwrite` and `delete` were meant for what the path held when the command began.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import PurePath
+
+from gossipcache.files.dir_handles import DirectoryMoved
+from gossipcache.files.reserved_names import is_reserved_name
+
+
+class OutputReplaced(DirectoryMoved):
+    """The path of an output leads to other files than when the export began."""
+
+    default_hint = "it was left as it is; to update it after all, run the command again"
+
+
+class OutputIdentity:
+    """The file or directory that `path` leads to now. Always call `close`."""
+
+    def __init__(self, path: PurePath) -> None:
+        self._path = path
+        self._directory_fd: int | None = None
+        self._file_stat: os.stat_result | None = None
+        self.record()
+
+    @property
+    def is_directory(self) -> bool:
+        return self._directory_fd is not None
+
+    @property
+    def is_missing(self) -> bool:
+        return not self.is_directory and self._file_stat is None
+
+    def record(self) -> None:
+        """Take whatever is at the path now for the output."""
+        self.close()
+        try:
+            # While a directory is open, its inode number is neither reused nor changed.
+            self._directory_fd = os.open(self._path, os.O_PATH | os.O_DIRECTORY)
+        except OSError:
+            # An open file would keep the space that `remove_first` has to free.
+            with suppress(OSError):
+                self._file_stat = os.lstat(self._path)
+
+    def check(self) -> None:
+        """Raise `OutputReplaced` unless the path is missing, empty, or the recorded output."""
+        is_other = self._is_other_directory if os.path.isdir(self._path) else self._is_other_file
+        with suppress(FileNotFoundError, NotADirectoryError):
+            if is_other():
+                raise OutputReplaced(
+                    f"cannot write to {self._path}:"
+                    " another process has moved or replaced it during the export"
+                )
+
+    def _is_other_directory(self) -> bool:
+        if self._directory_fd is not None and os.path.samefile(self._directory_fd, self._path):
+            return False
+        return not all(map(is_reserved_name, os.listdir(self._path)))
+
+    def _is_other_file(self) -> bool:
+        old, new = self._file_stat, os.lstat(self._path)
+        if old is None or new.st_mtime_ns != old.st_mtime_ns:  # `cp` keeps the inode.
+            return True
+        # Some file systems make up inode numbers, and removing a hard link changes the ctime.
+        return new.st_ino != old.st_ino and new.st_ctime_ns != old.st_ctime_ns
+
+    def close(self) -> None:
+        if self._directory_fd is not None:
+            os.close(self._directory_fd)
+        self._directory_fd, self._file_stat = None, None
