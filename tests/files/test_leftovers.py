@@ -234,6 +234,23 @@ def test_delete_does_not_follow_symlink_swapped_for_leftover_directory(
     assert list_paths(target.with_name("private")) == {"x"}
 
 
+def test_delete_keeps_and_reports_leftover_when_its_directory_has_another_inode(
+    os_harness: StoreHarness, target: Path
+) -> None:
+    def rotate() -> None:
+        if not target.with_name("rotated").exists():
+            (target / "logs").rename(target.with_name("rotated"))
+            create_files(target, "logs/today")
+
+    create_files(target, "logs/today", "logs/yesterday", "old")
+    with pytest.raises(PartialFailure) as caught:
+        export_with_delete(os_harness, target, on_staged=rotate)
+    assert set(caught.value.failures) == {"logs/today"}
+    assert list_extra_paths(target) == {"logs", "logs/today"}
+    export_with_delete(os_harness, target)
+    assert not list_extra_paths(target)
+
+
 def test_delete_reports_partial_failure_after_deleting_other_files(
     os_harness: StoreHarness, target: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
