@@ -255,3 +255,12 @@ def test_condition_holds_when_header_is_repeated(gateway: GatewayClient, etag: s
     headers = {"If-None-Match": etag, "if-none-match": '"other"'}
     assert gateway("PUT", KEY, b"second", headers).status == 412
     assert gateway("GET", KEY).body == b"first"
+
+
+@pytest.mark.parametrize(("agent", "expected"), [("Boto3/1 Botocore/1", "close"), ("rclone", None)])
+def test_only_boto3_is_left_without_a_connection_to_fork(
+    gateway: GatewayClient, token_gateway: GatewayClient, agent: str, expected: str | None
+) -> None:
+    for client in (gateway, token_gateway):  # The second refuses the request.
+        response = client("GET", "/s3/strict/source", headers={"user-agent": agent})
+        assert response.headers.get("connection") == expected
