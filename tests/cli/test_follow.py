@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import errno
+import os
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from gossipcache.errors import Conflict, NodeUnreachable, UsageError
+from gossipcache.client.api import ControlClient
+from gossipcache.errors import Conflict, Interrupted, NodeUnreachable, PartialFailure, UsageError
+from gossipcache.system.disk import OsDirHandle
 from tests.cli.conftest import RunCli
 from tests.embedded import EmbeddedDaemon
+from tests.promises.export_jobs import read_files, write_files
 
 
 @pytest.mark.parametrize("argument", ["--delete", "--exclude=x", "-", "", "/missing/output"])
@@ -49,3 +55,48 @@ def test_follow_does_not_retry_when_output_was_put_back(
     monkeypatch.setattr("gossipcache.cli.follow.export", put_back_and_fail)
     monkeypatch.setattr("gossipcache.cli.follow.INITIAL_BACKOFF_S", 0)
     assert run("follow", "x", str(output)).code == Conflict.exit_code
+
+
+@pytest.fixture
+def served(daemon: EmbeddedDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Return an output with a file that cannot be deleted. `follow` hears of one version."""
+    remove = OsDirHandle.remove
+
+    def fail_remove(directory: OsDirHandle, name: str) -> None:
+        if name == "locked":  # chmod would not stop root.
+            raise PermissionError(errno.EACCES, "Permission denied")
+        remove(directory, name)
+
+    write_files(tmp_path, {"app/code": b"1", "served/code": b"0", "served/locked": b""})
+    daemon.cache.import_file(tmp_path / "app")
+    events = [*daemon.cache.history("app").versions, KeyboardInterrupt]
+    monkeypatch.setattr(ControlClient, "wait_for_version", Mock(side_effect=events))
+    monkeypatch.setattr(OsDirHandle, "remove", fail_remove)
+    return tmp_path / "served"
+
+
+@pytest.mark.parametrize("patterns", [[], ["--exclude=logs"]], ids=["fetched", "compared"])
+def test_follow_runs_command_for_the_written_version_when_a_leftover_remains(
+    run: RunCli, daemon: EmbeddedDaemon, tmp_path: Path, served: Path, patterns: list[str]
+) -> None:
+    (tmp_path / "app/code").write_bytes(b"2")
+    newer = daemon.cache.import_file(tmp_path / "app", replace=True)
+    hook = f"echo $VERSION $DIGEST > {tmp_path}/seen"
+    result = run("follow", "app", str(served), "--delete", "--exec", hook, *patterns)
+    assert result.code == Interrupted.exit_code
+    assert "locked" in result.err
+    assert read_files(served) == {"code": b"2", "locked": b""}
+    assert (tmp_path / "seen").read_text().split() == [str(newer.version), newer.digest]
+
+
+def test_follow_fails_when_a_symlink_is_missing_besides_a_leftover(
+    run: RunCli,
+    daemon: EmbeddedDaemon,
+    tmp_path: Path,
+    served: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    (tmp_path / "app/link").symlink_to("code")
+    daemon.cache.import_file(tmp_path / "app", replace=True)
+    monkeypatch.setattr(os, "symlink", Mock(side_effect=OSError(errno.EPERM, "Not permitted")))
+    assert run("follow", "app", str(served), "--delete").code == PartialFailure.exit_code

@@ -203,6 +203,7 @@ def _write_content(
     if not is_tree and result.size < MIN_COMPARED_BYTES:
         return write()
     from gossipcache.client.export.output_cache import OutputStatCache
+    from gossipcache.files.leftovers import LeftoversRemain
 
     stat_cache, checker = OutputStatCache(home, request, is_tree=is_tree), None
     if is_tree:
@@ -214,6 +215,9 @@ def _write_content(
     try:
         exported = write(checker=checker, known=stat_cache.known)
         stat_cache.record_export()
+    except LeftoversRemain as error:
+        error.content = result
+        raise
     finally:
         stat_cache.save()  # Even after a failure, we need not read those files again.
     return exported
