@@ -69,6 +69,17 @@ def test_hosts_get_one_version_with_the_options_of_export(lab: Lab) -> None:
         assert lab.run("here", "export", "model", *arguments).returncode == UsageError.exit_code
 
 
+def test_all_names_the_member_that_another_machine_has_added(lab: Lab) -> None:
+    lab.add("a")
+    lab.run("here", "import", str(create_files(lab.root / "model", 1, 10)))
+    assert "warning" not in lab.run("here", "export", "model", "--hosts", "all").stderr
+    assert lab.run("a", "cluster", "add", "--rsh", lab.rsh, "b").returncode == 0
+    assert lab.run("here", "members", "--expect", "3").returncode == 0
+    result = lab.run("here", "export", "model", "--hosts", "all")
+    assert result.returncode == 0
+    assert re.findall(r"warning: .*: (.*)", result.stderr) == ["b"]
+
+
 def test_stranger_and_other_build_fail_with_hints_that_work(lab: Lab, hosts: FakeHosts) -> None:
     hosts.provide_command("ssh", f'exec {hosts.rsh} "$@"')
     lab.add("a")
