@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import socket
 from pathlib import Path
 from unittest.mock import AsyncMock
@@ -41,6 +42,15 @@ def test_doctor_suggests_restart_when_node_has_another_version(
     monkeypatch.setattr(StatusRequest, "decode_result", lambda body: decode(body | change))
     (failure,) = [check for check in run("--json", "doctor").json["checks"] if not check["ok"]]
     assert "node restart" in failure["hint"]
+
+
+def test_import_and_doctor_suggest_restart_when_store_was_removed(
+    run: RunCli, daemon: EmbeddedDaemon
+) -> None:
+    shutil.rmtree(daemon.node.services.store.files.directory)
+    assert "node restart" in run("--json", "import", __file__).error["hint"]
+    checks = {check["check"]: check for check in run("--json", "doctor").json["checks"]}
+    assert "node restart" in checks["round trip"]["hint"]
 
 
 def test_report_summarizes_passes_when_cluster_is_large() -> None:
