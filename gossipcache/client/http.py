@@ -60,6 +60,9 @@ HUNG_NODE_HINT = (
     "if it stays that way, run 'gossipcache node restart', or restart a system-wide node's service"
 )
 
+_hung_homes: set[Path] = set()
+"""The homes of the nodes that we have warned about, and that have answered no request since."""
+
 
 class MalformedResponse(Exception):
     """The response is truncated or is not valid HTTP/1.1."""
@@ -292,6 +295,7 @@ class HttpConnection:
         assert self._reader is not None
         while True:
             response = HttpResponse(self._reader)
+            _hung_homes.discard(self._home.path)
             if response.status >= 200:
                 self.reusable = not response.will_close and not expect_continue
                 return response
@@ -342,9 +346,18 @@ class _FdReceivingReader(io.RawIOBase):
         poller.register(self._socket, select.POLLIN)
         while not poller.poll(1000 * HEALTH_CHECK_INTERVAL_S):
             if _is_node_hung(self._home):
-                warn = warning_handler.get()
-                warn(f"waiting for this machine's node, which is not responding; {HUNG_NODE_HINT}")
+                _warn_about_hang(self._home)
                 return
+
+
+def _warn_about_hang(home: Home) -> None:
+    """Warn once, however many threads are waiting."""
+    with fork_lock:  # A forked child could inherit any other lock while it is held.
+        if home.path in _hung_homes:
+            return
+        _hung_homes.add(home.path)
+    warn = warning_handler.get()
+    warn(f"waiting for this machine's node, which is not responding; {HUNG_NODE_HINT}")
 
 
 def _is_node_hung(home: Home) -> bool:

@@ -9,14 +9,19 @@ from __future__ import annotations
 import select
 import subprocess
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
+from queue import Queue
 
 import pytest
 
 from bench.netns import GOSSIPCACHE_COMMAND
+from gossipcache import Cache
 from gossipcache.cli.doctor import run_checks
+from gossipcache.client import http
 from gossipcache.errors import NodeUnreachable, TimedOut
+from gossipcache.home.directory import Home
 from tests.e2e.cluster import LIMIT_S, Cluster, Node, create_cluster, random_file
 
 QUICK = {"GOSSIPCACHE_TRANSFER_NO_PROGRESS_TIMEOUT_S": "2"}
@@ -95,3 +100,31 @@ def test_commands_say_that_they_wait_when_own_node_is_frozen(tmp_path: Path) -> 
             assert b"node restart" in process.stderr.readline()
         node.thaw()
         assert [process.wait(LIMIT_S) for process in processes] == [0] * len(commands)
+
+
+@pytest.mark.slow
+def test_threads_share_one_warning_each_time_own_node_is_frozen(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    thread_count, noticed, warn = 8, Queue[Home](), http._warn_about_hang
+
+    def warn_and_record(home: Home) -> None:
+        warn(home)
+        noticed.put(home)
+
+    with ThreadPoolExecutor(thread_count) as pool, create_cluster(tmp_path) as cluster:
+        node = cluster.add()
+        cache = Cache(node.home.path)
+        cache.import_bytes(b"data", "file")
+        monkeypatch.setattr(http, "_warn_about_hang", warn_and_record)
+        for _ in range(2):
+            node.freeze()
+            caplog.clear()
+            with monkeypatch.context() as patch:
+                patch.setattr(http, "HEALTH_CHECK_INTERVAL_S", 0.1)
+                reads = [pool.submit(cache.read, "file") for _ in range(thread_count)]
+                for _ in reads:
+                    noticed.get(timeout=LIMIT_S)
+            assert caplog.text.count("node restart") == 1
+            node.thaw()
+            assert {read.result(LIMIT_S) for read in reads} == {b"data"}
