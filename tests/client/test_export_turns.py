@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ from gossipcache.client.api import ControlClient
 from gossipcache.client.export.command import build_export_request
 from gossipcache.client.export.turns import take_turn
 from gossipcache.errors import TimedOut
+from gossipcache.home.file_lock import FileLock
 from gossipcache.model.path_filter import ALL_PATHS, PathFilter
 from gossipcache.model.results import ExportResult, Progress
 from gossipcache.requests import TaskQuery
@@ -68,3 +70,22 @@ def test_wait_for_another_export_has_a_reason_and_an_end(
             daemon.cache.export("file", output, timeout_s=0.9, progress=reports.append)
         daemon.cache.export("file", tmp_path / "other")
     assert str(output) in reports[0].waits_for
+
+
+def test_export_that_has_waited_for_its_turn_keeps_out_the_next(
+    daemon: EmbeddedDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first export removes the lock file that the second has already opened."""
+    daemon.cache.import_bytes(b"content", "file")
+    client, acquire = ControlClient(daemon.home), FileLock.acquire
+    request = build_export_request(TaskQuery("file"), str(tmp_path / "output"))
+    with ExitStack() as first:
+
+        def finish_first_and_acquire(lock: FileLock, timeout_s: float) -> bool:
+            first.close()
+            return acquire(lock, timeout_s)
+
+        first.enter_context(take_turn(client, request, None))
+        monkeypatch.setattr(FileLock, "acquire", finish_first_and_acquire)
+        with take_turn(client, request, None), pytest.raises(TimedOut):
+            daemon.cache.export("file", request.path, timeout_s=0.4)
