@@ -1,4 +1,7 @@
-"""Keep the stat caches of a user's directories on disk. Losing one costs only time."""
+"""Keep the stat caches of a user's directories on disk.
+
+Losing one costs time, and makes `delete_guard` judge an output as if it had had no export.
+"""
 
 from __future__ import annotations
 

@@ -100,3 +100,28 @@ def test_follow_fails_when_a_symlink_is_missing_besides_a_leftover(
     daemon.cache.import_file(tmp_path / "app", replace=True)
     monkeypatch.setattr(os, "symlink", Mock(side_effect=OSError(errno.EPERM, "Not permitted")))
     assert run("follow", "app", str(served), "--delete").code == PartialFailure.exit_code
+
+
+@pytest.mark.parametrize("exclude", [[], ["logs"]], ids=["fetched", "compared"])
+def test_partial_export_vouches_only_for_what_it_has_written(
+    daemon: EmbeddedDaemon, tmp_path: Path, served: Path, exclude: list[str]
+) -> None:
+    for step in ("step-1", "step-2"):
+        write_files(tmp_path / step, {"code": b"", f"{step}/state": b""})
+        daemon.cache.import_file(tmp_path / step, "app", replace=True)
+        with pytest.raises(PartialFailure):
+            daemon.cache.export("app", served, delete=True, exclude=exclude)
+    write_files(served, {"thesis/chapter": b""})
+    with pytest.raises(UsageError):
+        daemon.cache.export("app", served, delete=True, exclude=exclude)
+
+
+def test_follow_keeps_its_checks_while_a_leftover_remains(
+    run: RunCli, daemon: EmbeddedDaemon, served: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (version,) = daemon.cache.history("app").versions
+    events = [version, version, KeyboardInterrupt]
+    monkeypatch.setattr(ControlClient, "wait_for_version", Mock(side_effect=events))
+    hook = f"mkdir -p {served}/thesis/chapter"
+    result = run("follow", "app", str(served), "--delete", "--exec", hook)
+    assert result.code == UsageError.exit_code

@@ -312,3 +312,21 @@ def test_remains_of_an_earlier_export_do_not_vouch_for_the_last_one(
     fill(output / "results", "thesis")
     with pytest.raises(UsageError):
         daemon.cache.export("model", output, delete=True)
+
+
+def test_directory_that_was_unreadable_during_the_first_export_stays_protected(
+    daemon: EmbeddedDaemon, data: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    listdir = os.listdir
+
+    def list_unless_private(path: bytes) -> list[bytes]:
+        if path == bytes(data / "thesis"):  # chmod would not stop root.
+            raise PermissionError
+        return listdir(path)
+
+    fill(data, "thesis/chapter")
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "listdir", list_unless_private)
+        daemon.cache.export("model", data)
+    with pytest.raises(UsageError):
+        daemon.cache.export("model", data, delete=True)

@@ -216,6 +216,7 @@ def _write_content(
         exported = write(checker=checker, known=stat_cache.known)
         stat_cache.record_export()
     except LeftoversRemain as error:
+        stat_cache.record_partial_export()
         error.content = result
         raise
     finally:
