@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
+from threading import Event
 
 import pytest
 
 from gossipcache.errors import Conflict
 from gossipcache.files.staging import StagedEntries
+from tests.e2e.cluster import LIMIT_S
 from tests.embedded import EmbeddedDaemon
 from tests.promises.export_jobs import read_files, write_files
 
@@ -55,6 +59,25 @@ def test_export_spares_file_that_is_copied_over_the_output(
     with pytest.raises(Conflict):
         daemon.cache.export("model/weights", output, overwrite=True)
     assert output.read_bytes() == b"good"
+
+
+def test_waiting_export_spares_file_that_was_put_back(
+    daemon: EmbeddedDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    output, is_waiting, rivals = tmp_path / "old/weights", Event(), []
+    export = partial(daemon.cache.export, "model/weights", output, overwrite=True)
+
+    def start_rival_and_put_back() -> None:
+        rivals.append(pool.submit(export, progress=lambda _: is_waiting.set()))
+        assert is_waiting.wait(LIMIT_S)
+        (tmp_path / "good/weights").rename(output)
+
+    disturb_commit(monkeypatch, start_rival_and_put_back)
+    with ThreadPoolExecutor() as pool, pytest.raises(Conflict):
+        export()
+    assert isinstance(rivals[0].exception(), Conflict)
+    assert output.read_bytes() == b"good"
+    assert export().updated == 1
 
 
 def test_export_succeeds_when_another_machine_has_written_the_same_file(

@@ -52,10 +52,7 @@ class OutputIdentity:
         is_other = self._is_other_directory if os.path.isdir(self._path) else self._is_other_file
         with suppress(FileNotFoundError, NotADirectoryError):
             if is_other():
-                raise OutputReplaced(
-                    f"cannot write to {self._path}:"
-                    " another process has moved or replaced it during the export"
-                )
+                raise make_replaced_error(self._path)
 
     def _is_other_directory(self) -> bool:
         if self._directory_fd is not None and os.path.samefile(self._directory_fd, self._path):
@@ -73,3 +70,9 @@ class OutputIdentity:
         if self._directory_fd is not None:
             os.close(self._directory_fd)
         self._directory_fd, self._file_stat = None, None
+
+
+def make_replaced_error(path: PurePath) -> OutputReplaced:
+    return OutputReplaced(
+        f"cannot write to {path}: another process has moved or replaced it during the export"
+    )
