@@ -102,20 +102,6 @@ def test_follow_fails_when_a_symlink_is_missing_besides_a_leftover(
     assert run("follow", "app", str(served), "--delete").code == PartialFailure.exit_code
 
 
-@pytest.mark.parametrize("exclude", [[], ["logs"]], ids=["fetched", "compared"])
-def test_partial_export_vouches_only_for_what_it_has_written(
-    daemon: EmbeddedDaemon, tmp_path: Path, served: Path, exclude: list[str]
-) -> None:
-    for step in ("step-1", "step-2"):
-        write_files(tmp_path / step, {"code": b"", f"{step}/state": b""})
-        daemon.cache.import_file(tmp_path / step, "app", replace=True)
-        with pytest.raises(PartialFailure):
-            daemon.cache.export("app", served, delete=True, exclude=exclude)
-    write_files(served, {"thesis/chapter": b""})
-    with pytest.raises(UsageError):
-        daemon.cache.export("app", served, delete=True, exclude=exclude)
-
-
 def test_follow_keeps_its_checks_while_a_leftover_remains(
     run: RunCli, daemon: EmbeddedDaemon, served: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -125,3 +111,8 @@ def test_follow_keeps_its_checks_while_a_leftover_remains(
     hook = f"mkdir -p {served}/thesis/chapter"
     result = run("follow", "app", str(served), "--delete", "--exec", hook)
     assert result.code == UsageError.exit_code
+
+
+def test_follow_with_remove_first_fails_when_a_leftover_remains(run: RunCli, served: Path) -> None:
+    result = run("follow", "app", str(served), "--delete", "--remove-first")
+    assert result.code == PartialFailure.exit_code

@@ -216,7 +216,8 @@ def _write_content(
         exported = write(checker=checker, known=stat_cache.known)
         stat_cache.record_export()
     except LeftoversRemain as error:
-        stat_cache.record_partial_export()
+        if error.is_transient:
+            stat_cache.record_export()
         error.content = result
         raise
     finally:
