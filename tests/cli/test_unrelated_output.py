@@ -20,7 +20,7 @@ import pytest
 from gossipcache.client.export.command import build_export_request
 from gossipcache.client.export.output_cache import OutputStatCache
 from gossipcache.errors import Conflict, PartialFailure, UsageError
-from gossipcache.files.leftovers import Leftovers
+from gossipcache.files.dir_handles import DirectoryMoved, DirHandleCache
 from gossipcache.files.reserved_names import staging_dir_name
 from gossipcache.files.stat_cache import CLOCK_TICK_NS
 from gossipcache.files.stat_cache_files import StatCacheFile
@@ -337,13 +337,20 @@ def test_directory_that_was_unreadable_during_the_first_export_stays_protected(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("patterns", [[], ["--exclude=logs"]], ids=["fetched", "compared"])
-@pytest.mark.parametrize(("cause", "code"), [(errno.ESTALE, 0), (errno.EACCES, 2)])
+@pytest.mark.parametrize(
+    ("cause", "code"), [(DirectoryMoved("moved"), 0), (OSError(errno.ESTALE, "stale"), 2)]
+)
 def test_export_that_fails_to_delete_vouches_only_if_it_advises_a_second_run(
-    run: RunCli, daemon: EmbeddedDaemon, data: Path, patterns: list[str], cause: int, code: int
+    run: RunCli,
+    daemon: EmbeddedDaemon,
+    data: Path,
+    patterns: list[str],
+    cause: Exception,
+    code: int,
 ) -> None:
     command = "export", "model", str(fill(data, "config.json", "old")), "--delete", *patterns
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Leftovers, "_remove", Mock(side_effect=OSError(cause, os.strerror(cause))))
+        patch.setattr(DirHandleCache, "remove", Mock(side_effect=cause))
         assert run(*command).code == PartialFailure.exit_code
     publish(daemon, "config.json")
     assert run(*command).code == code
