@@ -46,6 +46,7 @@ def env(tmp_path: Path) -> dict[str, str]:
 
 
 @pytest.mark.soak  # Downloads the dependencies.
+@pytest.mark.usefixtures("site_proxy")
 def test_install_puts_command_on_path(tmp_path: Path) -> None:
     source = tmp_path / "source"
     shutil.copytree(ROOT, source, ignore=shutil.ignore_patterns(".*"))

@@ -15,7 +15,7 @@ import pytest
 from gossipcache.client.api import ControlClient
 from gossipcache.client.http import HttpConnection, MalformedResponse
 from gossipcache.errors import Busy, EntryNotFound, GossipcacheError, NodeUnreachable
-from gossipcache.home.directory import Home
+from gossipcache.home.directory import Home, short_socket_path
 from gossipcache.httpd.ndjson import encode_line
 from gossipcache.model.results import ImportResult
 from gossipcache.requests import ContentRequest, FetchRequest, ImportRequest, StatRequest, TaskQuery
@@ -34,7 +34,8 @@ def scripted_server(home: Home, *scripts: tuple[bytes, ...]) -> Iterator[list[in
     home.prepare()
     request_counts: list[int] = []
     listening = socket.socket(socket.AF_UNIX)
-    listening.bind(str(home.control_path))
+    with short_socket_path(home.control_path) as name:
+        listening.bind(name)
     listening.listen()
 
     def serve() -> None:

@@ -15,6 +15,7 @@ from gossipcache import Cache
 from gossipcache.client.arguments import Importable
 from gossipcache.client.sources import ImportSource
 from gossipcache.errors import NotPermitted, UsageError
+from gossipcache.home.directory import short_socket_path
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES
 from gossipcache.system.disk import OsDisk
 from tests.embedded import EmbeddedDaemon
@@ -51,8 +52,8 @@ def test_pipe_is_read_until_eof(tmp_path: Path) -> None:
 
 
 def test_socket_is_rejected(tmp_path: Path) -> None:
-    with socket.socket(socket.AF_UNIX) as listener:
-        listener.bind(str(tmp_path / "socket"))
+    with socket.socket(socket.AF_UNIX) as listener, short_socket_path(tmp_path / "socket") as name:
+        listener.bind(name)
         with pytest.raises(UsageError, match=str(tmp_path / "socket")):
             ImportSource.from_path(str(tmp_path / "socket"))
 

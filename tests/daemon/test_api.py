@@ -29,7 +29,7 @@ from gossipcache.errors import (
     TimedOut,
     UsageError,
 )
-from gossipcache.home.directory import Home
+from gossipcache.home.directory import Home, short_socket_path
 from gossipcache.httpd.body import BODY_BUFFER_BYTES
 from gossipcache.model.results import ImportResult, Progress, ProgressCallback
 from gossipcache.node.commands.read_cache import MAX_BUFFER_BYTES
@@ -233,7 +233,8 @@ def open_raw_connection(daemon: EmbeddedDaemon) -> http.client.HTTPConnection:
 
     connection = http.client.HTTPConnection("localhost", timeout=10)
     connection.sock = socket.socket(socket.AF_UNIX)
-    connection.sock.connect(str(daemon.home.control_path))
+    with short_socket_path(daemon.home.control_path) as name:
+        connection.sock.connect(name)
     return connection
 
 

@@ -36,6 +36,8 @@ TEXTS = (
     "A checkpoint is only useful if it outlives the machine that wrote it.",
 )
 
+pytestmark = pytest.mark.usefixtures("site_proxy")  # The first run downloads the model.
+
 transformers.logging.disable_progress_bar()
 torch.set_num_threads(1)
 

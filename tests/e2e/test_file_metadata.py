@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import os
+import stat
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -28,6 +31,10 @@ def importer(cluster: Cluster) -> Node:
 @pytest.fixture
 def exporter(cluster: Cluster) -> Node:
     return cluster.nodes[1]
+
+
+def get_mode(path: Path) -> int:
+    return stat.S_IMODE(path.stat().st_mode)
 
 
 def disk_usage_bytes(*paths: Path) -> int:
@@ -144,3 +151,31 @@ def test_follow_links_imports_hugging_face_snapshot_blobs(
     copied = tmp_path / "copy" / "model.safetensors"
     assert copied.read_text() == "weights"
     assert not copied.is_symlink()
+
+
+@pytest.mark.slow
+@pytest.mark.smoke
+@pytest.mark.parametrize("umask", [0o002, 0o077], ids=oct)
+def test_commands_follow_umask_and_keep_private_what_is(tmp_path: Path, umask: int) -> None:
+    """The other tests run with the umask 022, whatever their user's is."""
+    modes = {"model": 0o777, "model/run": 0o777, "model/data": 0o666, "model/key": 0o600}
+    (tmp_path / "model").mkdir()
+    for name in ("model/run", "model/data", "model/key"):
+        (tmp_path / name).write_text(name)
+        (tmp_path / name).chmod(modes[name] & 0o755)
+    home, output = tmp_path / "home", tmp_path / "output"
+
+    def run(*words: str) -> None:
+        command = [sys.executable, "-P", "-m", "gossipcache", "--home", str(home), *words]
+        subprocess.run(command, cwd=tmp_path, umask=umask, capture_output=True, check=True)
+
+    try:
+        run("import", "model")  # This starts a node.
+        output.mkdir()
+        run("export", "model", "output/model")
+    finally:
+        run("node", "stop")
+
+    expected = {name: mode & ~umask for name, mode in modes.items()}
+    assert {name: get_mode(output / name) for name in modes} == expected
+    assert (get_mode(home), get_mode(home / "node.key")) == (0o700, 0o600)
