@@ -31,4 +31,5 @@ jobs:
         with:
           python-version: "3.11"
       # Without root, the tests that use network namespaces would be skipped.
-      - run: sudo env "PATH=$PATH" "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" .ci/run ${{ matrix.targets }}
+      # The run as a user reaches the checkout through the groups of its owner.
+      - run: sudo --preserve-groups env "PATH=$PATH" "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" .ci/run ${{ matrix.targets }}

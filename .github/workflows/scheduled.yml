@@ -28,7 +28,8 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       # Without root, the tests that use network namespaces would be skipped.
-      - run: sudo env "PATH=$PATH" "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" .ci/run
+      # The run as a user reaches the checkout through the groups of its owner.
+      - run: sudo --preserve-groups env "PATH=$PATH" "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" .ci/run
 
   unprivileged:
     name: Without root, Python ${{ matrix.python }}
