@@ -285,7 +285,8 @@ class Acceptor:
                 results = (self._prepare_register(key, ballot) for key in keys)
             case PaxosAcceptRequest(proposals=proposals, ballot=ballot):
                 results = (self._accept_proposal(proposal, ballot) for proposal in proposals)
-        return PaxosResponse(answers=take_response_page(results, _estimate_row_size))
+        answers = take_response_page(results, _estimate_row_size)
+        return PaxosResponse(answers=answers, forgotten=self.state.max_purged_version)
 
     def _adopt_and_match_ring(self, ring: VersionedRing) -> bool:
         """Adopt `ring` if it is newer, and return whether `ring` is now our current ring."""
@@ -403,6 +404,11 @@ class Acceptor:
         self.adopt_ring(ring)
         if other in self.ring.members and not ring.number:
             self.wiped_members.add(other)
+
+    def observe_purge(self, version: int) -> None:
+        """Note that another scheduler of this ring has purged a record at `version`."""
+        if version > self.state.max_purged_version:
+            self._update_state(max_purged_version=version)
 
     def bootstrap_ring(self, epoch: int) -> None:
         """Create the first ring of an epoch, with this scheduler as its only member."""

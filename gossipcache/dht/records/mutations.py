@@ -88,7 +88,8 @@ class RecordMutation:
     cluster_id: bytes
     get_cluster_time: Callable[[], float]
     """Returns the cluster time. Called after the prepare phase, which samples the clocks."""
-    max_purged_version: int
+    get_max_purged_version: Callable[[], int]
+    """Also called after the prepare phase, whose responses may raise it."""
     permissions: WritePermissions
     now_s: float = 0.0
     """The cluster time of the write. Set by `apply`."""
@@ -116,7 +117,8 @@ class RecordMutation:
         self.now_s = self.get_cluster_time()
         record = decode_record(register.value) or NO_RECORD
         self.last_value = register.value
-        self.last_version = max(register.version, 0 if register.value else self.max_purged_version)
+        purged_version = 0 if register.value else self.get_max_purged_version()
+        self.last_version = max(register.version, purged_version)
         if self._was_applied(record):
             return None
         changed = self._compute_new_record(record)
@@ -173,7 +175,7 @@ class RecordMutation:
             if change.renewal is None:
                 raise NotPermitted("invalid record change: no manifest or renewal")
             return self._apply_renewal(record, change.renewal)
-        replay = Replay(self.permissions, self.sender, self.now_s, self.max_purged_version)
+        replay = Replay(self.permissions, self.sender, self.now_s, self.get_max_purged_version())
         if change.tombstone is not None:
             tombstone = verify_tombstone(change.tombstone, signed)
             if not change.is_replay:

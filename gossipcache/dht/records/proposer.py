@@ -240,6 +240,9 @@ class Proposer:
         for node, response in responses.items():
             if isinstance(response, PaxosResponse) and response.ring is not None:
                 self.acceptor.observe_ring(node, response.ring)
+            # We may have missed a purge, and would then take a deleted record for a lost one.
+            if isinstance(response, PaxosResponse) and ring == self.acceptor.ring:
+                self.acceptor.observe_purge(response.forgotten)
             for row in _get_register_results(response):
                 self._counter = max(self._counter, row.register.promised.counter)
         return collect_quorums(responses)

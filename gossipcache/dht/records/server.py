@@ -140,6 +140,9 @@ MAX_RECORDS = 4_000_000
 MAX_RECORDS_FOR_PEERS = 3_000_000
 """The same for writes by untrusted members, so that they cannot lock out the trusted ones."""
 PURGE_INTERVAL_S = 3600.0
+PURGE_DELAY_S = 300.0
+"""How long a purge waits after a start or an outage. A member that was away for longer than
+tombstones are kept must first read them, and replay its own writes."""
 CLOCK_SAMPLE_TTL_S = 2.0
 CLOCK_TOLERANCE_S = 5.0
 """The clock skew above which a Paxos phase waits for the remaining replicas' clock samples."""
@@ -231,7 +234,7 @@ class RecordServer:
         self._clock_samples: dict[NodeId, tuple[float, float]] = {}
         """Each scheduler's last clock sample, as (our monotonic time, its wall time)."""
         self._wakeup = trio.Event()
-        self._last_purge_at = -inf
+        self._next_purge_at = inf
         self._recent_changes: tuple[ChangedTask, ...] = ()
         self._recent_changes_expire_at = -inf
         self._scan_lock = trio.Lock()
@@ -486,6 +489,7 @@ class RecordServer:
         wait_s, has_caught_up = MIN_RECONFIGURE_INTERVAL_S, False
         reset_count = self.acceptor.reset_count
         epoch, was_degraded = self.acceptor.ring.epoch, False
+        self._next_purge_at = trio.current_time() + PURGE_DELAY_S
         while True:
             self._wakeup = wakeup = trio.Event()
             ring = self.acceptor.ring
@@ -505,9 +509,10 @@ class RecordServer:
                 missed = await self._reconfigurer.find_missed_writes()
                 has_caught_up = missed is not None
                 self._repair_queue |= dict.fromkeys(missed or ())
+            if self._reconfigurer.list_offline_members():  # A purge needs every replica.
+                self._next_purge_at = trio.current_time() + PURGE_DELAY_S
             if self._reconfigurer.is_stable and has_caught_up:
-                if not self._reconfigurer.list_offline_members():  # A purge needs every replica.
-                    await self._purge_old_records()
+                await self._purge_old_records()
                 wait_s = IDLE_RECONFIGURE_INTERVAL_S
             elif self.acceptor.ring != ring or wait_s == IDLE_RECONFIGURE_INTERVAL_S:
                 wait_s = MIN_RECONFIGURE_INTERVAL_S
@@ -551,8 +556,8 @@ class RecordServer:
     async def _purge_old_records(self) -> None:
         """Purge records that were deleted or expired more than `TOMBSTONE_RETENTION_S` ago."""
         now = trio.current_time()
-        if now >= self._last_purge_at + PURGE_INTERVAL_S:
-            self._last_purge_at = now
+        if now >= self._next_purge_at:
+            self._next_purge_at = now + PURGE_INTERVAL_S
             cutoff_s = self._env.wall_time() - TOMBSTONE_RETENTION_S
             keys = find_purgeable(self.acceptor, self._names.list_ended(cutoff_s), cutoff_s)
             for start in range(0, len(keys), MAX_TASKS_PER_MESSAGE):
@@ -806,7 +811,7 @@ class RecordServer:
                 sender=sender,
                 cluster_id=self._cluster_id,
                 get_cluster_time=self._get_cluster_time,
-                max_purged_version=self.acceptor.state.max_purged_version,
+                get_max_purged_version=lambda: self.acceptor.state.max_purged_version,
                 permissions=self._dependencies.permissions,
             )
             for key, change in changes.items()

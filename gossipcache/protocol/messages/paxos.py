@@ -144,11 +144,13 @@ class PaxosResponse(Message, frozen=True, kw_only=True, tag="registers_answer"):
     """The per-register results, in request order, truncated to fit in one message.
 
     If the responder is on a different ring, it returns `ring` instead. `wall_s` is its Unix time.
+    `forgotten` is the highest version that it knows to have been purged.
     """
 
     ring: VersionedRing | None = None
     answers: Annotated[tuple[RegisterResult, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)] = ()
     wall_s: Count = 0
+    forgotten: Count = 0
 
 
 class StateTransferRequest(Message, frozen=True, kw_only=True, tag="copy_registers"):

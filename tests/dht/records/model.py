@@ -340,14 +340,13 @@ class Client:
             def write(node: Scheduler, now_s: float = now_s) -> Awaitable[Any]:
                 if is_deletion:
                     return node.proposer.write({key: UnsignedDelete(self._id, now_s, seen.version)})
-                forgotten = node.replica.state.max_purged_version
                 work = UnsignedWrite(
                     change,
                     None,
                     NodeId(bytes(16)),
                     b"",
                     lambda: now_s,
-                    forgotten,
+                    lambda: node.replica.state.max_purged_version,
                     TrustStore(LOOPBACK_CLUSTER),
                 )
                 return node.proposer.write({key: work})

@@ -11,6 +11,7 @@ from msgspec.structs import replace as replace_struct
 from trio.testing import MockClock
 
 from gossipcache.dht.records import server
+from gossipcache.dht.records.acceptor import Acceptor
 from gossipcache.dht.records.mutations import MAX_CLOCK_SKEW_MS
 from gossipcache.errors import (
     ClockSkew,
@@ -311,6 +312,55 @@ async def test_purged_tombstone_does_not_allow_restore(
 
 
 @pytest.mark.slow
+async def test_purged_tombstone_does_not_allow_restore_through_scheduler_that_missed_purge(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "TOMBSTONE_RETENTION_S", 60.0)
+    async with open_cluster(4) as cluster:
+        one, *_, absent = cluster.nodes
+        old = [await one.publish(f"model {number}") for number in range(8)]
+        absent.crash()
+        await cluster.wait_stable()
+        for signed in old:
+            await one.delete(signed.manifest.cid)
+        await trio.sleep(2 * server.PURGE_DELAY_S)
+        assert one.server.record_count == 0
+        absent.start()
+        # Its state transfer would tell it of the purge, but can take longer than a replay.
+        monkeypatch.setattr(Acceptor, "install_transferred_records", lambda *_: [])
+        cluster.board.revive(absent.node_id)
+        cluster.set_live([node.node_id for node in cluster.nodes])
+        await trio.sleep(5.0)
+        owned = [item for item in old if cluster.ring().replicas(item.task_id)[0] == absent.node_id]
+
+        assert not await one.replay(owned[0])
+
+
+@pytest.mark.slow
+async def test_purge_waits_for_replay_when_scheduler_has_returned(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "TOMBSTONE_RETENTION_S", 60.0)
+    async with open_cluster(3) as cluster:
+        one, _, absent = cluster.nodes
+        names = [f"model {number}" for number in range(8)]
+        for name in names:
+            await one.publish(name)
+        absent.crash()
+        for name in names:
+            await one.delete(name)
+        await trio.sleep(2 * server.PURGE_DELAY_S)
+        absent.start()
+        cluster.board.revive(absent.node_id)
+        cluster.set_live([node.node_id for node in cluster.nodes])
+
+        await trio.sleep(server.PURGE_DELAY_S / 2)
+        assert [node.server.record_count for node in cluster.nodes] == [8, 8, 8]
+        await trio.sleep(server.PURGE_DELAY_S)
+        assert [node.server.record_count for node in cluster.nodes] == [0, 0, 0]
+
+
+@pytest.mark.slow
 async def test_fast_clock_does_not_purge_live_records(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -326,7 +376,7 @@ async def test_fast_clock_does_not_purge_live_records(
         ]
         await one.publish_many(tasks)
         wrong.clock_ahead_s = 365 * 24 * 3600.0
-        await trio.sleep(300.0)
+        await trio.sleep(server.PURGE_DELAY_S + 300.0)
         assert [node.server.record_count for node in cluster.nodes] == [20, 20, 20]
 
 
