@@ -15,11 +15,19 @@ MEMBERSHIP_MUTANTS = (
     ),
     Mutant(
         name="dead-not-retried",
-        breaks="a partitioned cluster never merges again once the seeds are gone",
+        breaks="the sides of a partition never merge again once they have forgotten each other",
         module="gossipcache.dht.membership.anti_entropy",
         old="        dead = self._table.choose_dead_scheduler()",
         new="        dead = None",
-        scenarios=("partition-without-seeds",),
+        scenarios=("mutual-forget",),
+    ),
+    Mutant(
+        name="absent-not-redialed",
+        breaks="a cluster that was split for longer than it remembers never merges again",
+        module="gossipcache.dht.membership.service",
+        old="self._start_background_task(self._push_pull.redial, address)",
+        new="pass",
+        scenarios=("partition-merge",),
     ),
     Mutant(
         name="suspicion-never-expires",
@@ -51,7 +59,7 @@ MEMBERSHIP_MUTANTS = (
         module="gossipcache.dht.membership.state",
         old='with_state("dead"))\n        self._timers.set(("forget", node), now + ',
         new='with_state("dead"))\n        self._timers.set(("forget", node), now + 0 * ',
-        scenarios=("partition-without-seeds",),
+        scenarios=("mutual-forget",),
     ),
     Mutant(
         name="older-record-replaces-newer",

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import random
 from abc import ABC, abstractmethod
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -96,6 +97,8 @@ class Fabric:
         """Total bytes sent, including headers."""
         self.sent_datagrams = 0
         """Total number of datagrams sent."""
+        self.dial_counts = Counter[str]()
+        """The number of connections that were attempted to each IP address."""
         self._impairments: list[Impairment] = []
         self._stalled: dict[Callable[[], None], tuple[str, str]] = {}
         """The source and target address of each retransmission that waits for connectivity."""

@@ -79,6 +79,7 @@ class SimHost(StreamHost):
         """
         await trio.lowlevel.checkpoint()
         self.check_alive()
+        self.fabric.dial_counts[address.host] += 1
         local = Address(self.ip, self.allocate_port())
         attempt = _ConnectAttempt(self, local, address)
         try:

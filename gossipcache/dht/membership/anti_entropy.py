@@ -2,7 +2,7 @@
 
 Gossip is probabilistic and can miss a node. Pings therefore carry a digest of the member list, and
 a mismatch triggers a push/pull. Seeds and dead members are retried periodically, so partitions heal
-without intervention.
+without intervention. For the members that have stopped or been reaped, see `absent`.
 """
 
 from __future__ import annotations

@@ -128,6 +128,9 @@ class Member:
         disk_fault = self.disk_fault if state == "suspect" else ""
         return replace(self, state=state, disk_fault=disk_fault)
 
+    def to_saved(self) -> SavedMember:
+        return SavedMember(self.node_id, self.addresses, self.state, self.name)
+
 
 @dataclass(frozen=True, slots=True)
 class SavedMember:
@@ -142,6 +145,16 @@ class SavedMember:
     def was_alive(self) -> bool:
         """Whether the member was live when saved. After a restart, we wait only for those."""
         return self.state in ("alive", "suspect")
+
+
+@dataclass(frozen=True, slots=True)
+class SavedMembers:
+    """The contents of the snapshot."""
+
+    listed: tuple[SavedMember, ...] = ()
+    """A sample of the member list, which a node contacts when it starts."""
+    last_seen: tuple[SavedMember, ...] = ()
+    """Trusted members, most recently seen first. They are redialed, but not waited for."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,10 +210,7 @@ def select_members_to_save(
         return not member.is_live, "scheduler" not in member.roles, node < me, node
 
     others = (member for member in members if member.node_id != me and member.address.port)
-    known = [
-        SavedMember(member.node_id, member.addresses, member.state, member.name)
-        for member in nsmallest(MAX_SAVED_MEMBERS, others, key=rank)
-    ]
+    known = [member.to_saved() for member in nsmallest(MAX_SAVED_MEMBERS, others, key=rank)]
     return (*known, *unseen_saved_members)[:MAX_SAVED_MEMBERS]
 
 

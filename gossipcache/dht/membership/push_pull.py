@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 
 import trio
 
@@ -13,6 +14,7 @@ from gossipcache.dht.membership.effects import SwimEffect
 from gossipcache.dht.membership.member import SavedMember, parse_unverified_address
 from gossipcache.dht.membership.swim import SwimCore
 from gossipcache.errors import (
+    ClusterMismatch,
     DuplicateNodeKey,
     GossipcacheError,
     NodeUnreachable,
@@ -139,6 +141,18 @@ class PushPull:
             await self._join_dns_seed(seed)
         else:
             await self._run_push_pull(seed)
+
+    async def redial(self, address: Address) -> None:
+        """Run a push/pull with the node at the last address of an absent member.
+
+        Anyone may have that address by now, so a failure says nothing about this node.
+        """
+        core = self._running_core
+        with suppress(GossipcacheError):
+            peer, opened = await self._rpc.request_address(
+                address, self._build_open_request(core), SyncOpenResponse, SYNC_REQUEST_TIMEOUT_S
+            )
+            await self._exchange_member_lists(core, peer.node_id, opened, rebroadcast=True)
 
     async def _join_dns_seed(self, seed: Address) -> None:
         """Resolve a DNS seed and join every address that is not already a live member.
@@ -297,11 +311,15 @@ class PushPull:
         if not self._join_targets:
             self.mark_joined()
 
+    def _record_rejection(self, error: GossipcacheError) -> None:
+        # Another cluster may have taken a member's address. It does not speak for ours.
+        if isinstance(error, NotPermitted) and not isinstance(error, ClusterMismatch):
+            self.rejection = error
+
     def _record_join_failure(self, target: NodeId | Address, error: GossipcacheError) -> None:
         if self._core is None:
             return
-        if isinstance(error, NotPermitted):
-            self.rejection = error
+        self._record_rejection(error)
         if isinstance(error, DuplicateNodeKey):
             address = target if isinstance(target, Address) else self._join_targets.get(target)
             if address is not None and error.refusal is not None:

@@ -13,6 +13,11 @@ from typing import Any, TypeVar
 import trio
 
 from gossipcache.auth.trust import TrustStore
+from gossipcache.dht.membership.absent import (
+    MAX_ABSENT_MEMBERS,
+    REDIAL_PERIOD_INTERVALS,
+    AbsentMembers,
+)
 from gossipcache.dht.membership.effects import (
     MemberChanged,
     MemberReaped,
@@ -28,7 +33,7 @@ from gossipcache.dht.membership.member import (
     GossipVerifier,
     Member,
     MemberProfile,
-    SavedMember,
+    SavedMembers,
     compute_boot_incarnation,
     select_members_to_save,
 )
@@ -91,6 +96,8 @@ _MAX_INCOMING_DATAGRAM_BYTES = 2048
 _RECEIVE_RETRY_DELAY_S = 0.01
 _LEAVE_POLL_INTERVAL_S = 0.02
 _MAX_CACHED_SENDER_KEYS = 1024
+_MAX_LIVE_LAST_SEEN = 8
+"""Live members are saved too, because they may be cut off while this node is stopped."""
 
 
 class DatagramTransport:
@@ -217,6 +224,7 @@ class MembershipService:
         self._cached_members: tuple[Member, ...] | None = None
         self._cached_schedulers: list[NodeId] | None = None
         self._forgotten: set[NodeId] = set()
+        self.absent = AbsentMembers()
         self.revoked: dict[NodeId, Member] = {}
         """The members that this process has removed because they were revoked."""
         self.last_names: dict[NodeId, str] = {}
@@ -242,7 +250,7 @@ class MembershipService:
         self,
         datagrams: DatagramSocket | None,
         advertise: Address | None,
-        saved_members: tuple[SavedMember, ...] = (),
+        saved: SavedMembers,
         alternate_hosts: tuple[str, ...] = (),
         *,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
@@ -254,7 +262,7 @@ class MembershipService:
         Args:
             datagrams: The UDP socket, or None for a standalone node.
             advertise: The address at which other nodes reach this one.
-            saved_members: Members from the previous run, contacted in addition to the seeds.
+            saved: Members from the previous run, contacted in addition to the seeds.
             alternate_hosts: The other hosts at which this node listens on the same port.
         """
         profile = MemberProfile(
@@ -283,15 +291,17 @@ class MembershipService:
             now=trio.current_time(),
             incarnation=compute_boot_incarnation(self._env.wall_time()),
             seeds=seeds,
-            saved_members=saved_members,
+            saved_members=saved.listed,
             is_authenticated=self._trust.cluster.requires_admission,
             verify_limiter=self._verify_limiter,
         )
         self._transport.datagrams = datagrams
         self._timer_deadline = _get_next_deadline(core)
-        self.last_names = {saved.node_id: saved.name for saved in saved_members}
+        self.last_names = {each.node_id: each.name for each in saved.listed}
+        if self._trust.cluster.requires_admission:  # Otherwise a redial could merge two clusters.
+            self.absent = AbsentMembers(saved.last_seen)
         self._on_member_changed(core.me)
-        self._push_pull.start(core, seeds, saved_members)
+        self._push_pull.start(core, seeds, saved.listed)
         async with self._background.open() as nursery:
             try:
                 timer_loop = partial(self._timer_loop, core)
@@ -300,6 +310,8 @@ class MembershipService:
                     receive_loop = partial(self._receive_loop, core, datagrams)
                     nursery.start_soon(supervise, self._metrics, "UDP receive loop", receive_loop)
                     nursery.start_soon(supervise, self._metrics, "join loop", self._finish_join)
+                    redial_loop = partial(self._redial_loop, core)
+                    nursery.start_soon(supervise, self._metrics, "redial loop", redial_loop)
                 task_status.started()
                 await trio.sleep_forever()
             finally:
@@ -337,6 +349,10 @@ class MembershipService:
             known = (*self.revoked.values(), *others)
             self.revoked = {m.node_id: m for m in known if is_revoked(m.node_id)}
             self._apply_effects(self._core.reauthorize_members(trio.current_time()))
+            for member in self.absent:
+                if self._trust.is_distrusted(member.node_id):
+                    self.absent.discard(member.node_id)
+                    self._notify_changed()
 
     def apply_record(self, record: Signed) -> None:
         """Apply a member record that did not arrive by gossip. An invalid one is ignored."""
@@ -400,10 +416,12 @@ class MembershipService:
     def forget(self, nodes: Iterable[NodeId]) -> None:
         """Treat `nodes` as gone for good once they are not live, unless they return.
 
-        They stay in the member table, so that we still find them if a partition heals.
+        They stay in the member table until they are reaped, so that we still find them if a
+        partition heals meanwhile. Their addresses are not kept for longer.
         """
         for node in nodes:
             self._forgotten.add(node)
+            self.absent.discard(node)
             self._down_since.pop(node, None)
         self._push_pull.mark_joined()  # They may be all that a restarted survivor is waiting for.
         self._push_pull.is_discovering = False
@@ -554,14 +572,24 @@ class MembershipService:
         """Whether the cluster rejects this node because another one is using its key."""
         return self._push_pull.has_duplicate_key
 
-    def take_snapshot(self) -> tuple[SavedMember, ...]:
+    def take_snapshot(self) -> SavedMembers:
         """Return the members to contact after a restart. A forgotten one has to contact us."""
         if self._core is None:
-            return ()
+            return SavedMembers()
         saved = select_members_to_save(
             self._identity.node_id, self._core.table, self._core.anti_entropy.unseen_saved_members
         )
-        return tuple(member for member in saved if not self.is_forgotten(member.node_id))
+        listed = tuple(member for member in saved if not self.is_forgotten(member.node_id))
+        live = [member for member in listed if self.is_alive(member.node_id)]
+        trusted = [member for member in live if self._is_worth_redialing(member.node_id)]
+        last_seen = (*trusted[:_MAX_LIVE_LAST_SEEN], *self.absent)
+        return SavedMembers(listed, last_seen[:MAX_ABSENT_MEMBERS])
+
+    def _is_worth_redialing(self, node_id: NodeId) -> bool:
+        """Return whether a member may come back as a scheduler, as one on standby may too."""
+        if not self._trust.cluster.requires_admission or node_id == self._identity.node_id:
+            return False
+        return self._trust.is_trusted(node_id) and node_id not in self._forgotten
 
     def on_connection_refused(self, node_id: NodeId) -> None:
         """Report a refused or reset connection, which suggests that the node has crashed."""
@@ -639,8 +667,11 @@ class MembershipService:
             self._outages[member.node_id] = trio.current_time(), member.state
         if member.is_live:
             self._down_since.pop(member.node_id, None)
+            self.absent.discard(member.node_id)
         elif member.node_id not in self._forgotten:
             self._down_since.setdefault(member.node_id, self._env.wall_time())
+            if self._is_worth_redialing(member.node_id):
+                self.absent.add(member.to_saved())
         # A suspicion is no return: `forget` can arrive before the gossip about the member's death.
         if member.state == "alive":
             self._forgotten.discard(member.node_id)
@@ -675,6 +706,15 @@ class MembershipService:
             if others:
                 await self._push_pull.sync_with_member(self._env.rng.choice(others))
             await trio.sleep(self._config.swim.probe_interval_s)
+
+    async def _redial_loop(self, core: SwimCore) -> None:
+        await self.join_attempted.wait()
+        while True:
+            # A peer leaves this to its schedulers, if it has any.
+            if core.me.is_scheduler or core.table.live_count == 1 or self.is_isolated:
+                for address in self.absent.choose_addresses(core.table, self._env.rng):
+                    self._start_background_task(self._push_pull.redial, address)
+            await trio.sleep(REDIAL_PERIOD_INTERVALS * self._config.swim.probe_interval_s)
 
     async def _receive_loop(self, core: SwimCore, datagrams: DatagramSocket) -> None:
         while True:

@@ -13,7 +13,8 @@ from typing import Any, Protocol, get_args
 
 import trio
 
-from gossipcache.dht.membership.member import MAX_SAVED_MEMBERS, SavedMember
+from gossipcache.dht.membership.absent import MAX_ABSENT_MEMBERS
+from gossipcache.dht.membership.member import MAX_SAVED_MEMBERS, SavedMember, SavedMembers
 from gossipcache.errors import GossipcacheError
 from gossipcache.model.ids import NODE_ID_BYTES, NodeId, parse_address
 from gossipcache.protocol.messages.membership import MemberState
@@ -35,7 +36,7 @@ _log = logging.getLogger(__name__)
 class _SnapshotSource(Protocol):
     version: int
 
-    def take_snapshot(self) -> tuple[SavedMember, ...]: ...
+    def take_snapshot(self) -> SavedMembers: ...
 
     async def wait_for_change(self, last_version: int) -> int: ...
 
@@ -47,23 +48,23 @@ class MemberSnapshot:
         self._env = env
         self._path = path
         self._cluster_id = cluster_id
-        self._written: tuple[SavedMember, ...] | None = None
+        self._written: SavedMembers | None = None
         """The current file contents, or None if the file must be rewritten."""
         self._write_lock = trio.Lock()
 
-    async def load(self) -> tuple[SavedMember, ...]:
+    async def load(self) -> SavedMembers:
         """Load the saved members.
 
         The result is empty if the file is missing or corrupt, or belongs to another cluster.
         """
         try:
             self._written = await self._env.workers.run(self._read)
-            return self._written or ()
+            return self._written or SavedMembers()
         except (OSError, ValueError, KeyError, TypeError, GossipcacheError) as error:
             _log.warning("cannot read member snapshot %s: %s", self._path, error)
-        return ()
+        return SavedMembers()
 
-    async def save(self, members: tuple[SavedMember, ...]) -> None:
+    async def save(self, members: SavedMembers) -> None:
         """Rewrite the file, unless it already lists `members`."""
         async with self._write_lock:
             if members != self._written:
@@ -89,13 +90,13 @@ class MemberSnapshot:
                 await trio.sleep(WRITE_RETRY_INTERVAL_S)
             else:
                 has_failed = False
-                if len(members) >= MAX_SAVED_MEMBERS:
+                if len(members.listed) >= MAX_SAVED_MEMBERS:
                     await trio.sleep(MIN_WRITE_INTERVAL_S)
 
-    def _read(self) -> tuple[SavedMember, ...] | None:
+    def _read(self) -> SavedMembers | None:
         disk = self._env.disk
         if disk.stat(self._path) is None:
-            return ()
+            return SavedMembers()
         file = disk.open(self._path, "read")
         try:
             fields = json.loads(file.read_at(0, _MAX_FILE_BYTES))
@@ -103,25 +104,32 @@ class MemberSnapshot:
             file.close()
         if fields["version"] != _FORMAT_VERSION or fields["cluster"] != self._cluster_id.hex():
             return None
-        return tuple(map(_parse_member, fields["members"][:MAX_SAVED_MEMBERS]))
+        listed = fields["members"]
+        last_seen = fields.get("last_seen", listed)  # An earlier build did not write it.
+        return SavedMembers(
+            listed=tuple(map(_parse_member, listed[:MAX_SAVED_MEMBERS])),
+            last_seen=tuple(map(_parse_member, last_seen[:MAX_ABSENT_MEMBERS])),
+        )
 
-    def _write(self, members: tuple[SavedMember, ...]) -> None:
+    def _write(self, members: SavedMembers) -> None:
         fields = {
             "version": _FORMAT_VERSION,
             "cluster": self._cluster_id.hex(),
-            "members": [
-                {
-                    "id": member.node_id.hex(),
-                    "addresses": [str(address) for address in member.addresses],
-                    "state": member.state,
-                    "name": member.name,
-                }
-                for member in members
-            ],
+            "members": list(map(_format_member, members.listed)),
+            "last_seen": list(map(_format_member, members.last_seen)),
         }
         write_file_atomically(
             self._env.disk, self._path, json.dumps(fields, indent=1).encode() + b"\n"
         )
+
+
+def _format_member(member: SavedMember) -> dict[str, Any]:
+    return {
+        "id": member.node_id.hex(),
+        "addresses": [str(address) for address in member.addresses],
+        "state": member.state,
+        "name": member.name,
+    }
 
 
 def _parse_member(fields: dict[str, Any]) -> SavedMember:

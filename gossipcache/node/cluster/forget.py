@@ -87,6 +87,7 @@ class ForgetService:
             *self.record_server.list_offline_members(),
         }
         namesakes = [node for node in sorted(known) if self.members.get_name(node) == name]
+        namesakes += [member.node_id for member in self.membership.absent if member.name == name]
         offline = [node for node in namesakes if states.get(node) != "alive"]
         return offline or [self.members.resolve_node_id(name)]
 

@@ -145,7 +145,8 @@ class HealthChecker:
                 return None
             return PathCheck(node.hex(), self.members.get_name(node), str(address), ok)
 
-        results = await map_concurrent(membership.take_snapshot(), check, limit=MAX_SAVED_MEMBERS)
+        members = membership.take_snapshot().listed
+        results = await map_concurrent(members, check, limit=MAX_SAVED_MEMBERS)
         return tuple(result for result in results if result is not None)
 
     async def _accepts_tcp(self, address: Address) -> bool:

@@ -110,7 +110,7 @@ class StatusReporter:
         Gossip does not tell a restarted node about them.
         """
         unseen = set(self.membership.list_unseen())
-        saved = self.membership.take_snapshot()
+        saved = self.membership.take_snapshot().listed
         return [
             _describe_unseen_member(item, self.membership.is_incompatible(item.node_id))
             for item in saved

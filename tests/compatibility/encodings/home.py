@@ -22,7 +22,7 @@ from gossipcache.client.checkout_repair import (
 )
 from gossipcache.client.user_service import UserService
 from gossipcache.daemon.token_file import parse_token_file
-from gossipcache.dht.membership.member import SavedMember
+from gossipcache.dht.membership.member import SavedMember, SavedMembers
 from gossipcache.dht.membership.snapshot import MemberSnapshot
 from gossipcache.files.stat_cache import CachedFile, FileStamp, StatCache
 from gossipcache.files.stat_cache_files import StatCacheFile
@@ -49,6 +49,7 @@ from tests.compatibility.encodings.sample import (
     temporary_directory,
 )
 
+_SAVED_MEMBER = SavedMember(ALICE.node_id, ADDRESSES, "dead", "alice")
 _SETTINGS = {
     "listen": "[::1]:7",
     "join": "192.0.2.1:7,dns:node.example:8",
@@ -127,7 +128,15 @@ def _open_snapshot(home: Home) -> MemberSnapshot:
 
 
 def _write_members(home: Home) -> None:
-    trio.run(_open_snapshot(home).save, (SavedMember(ALICE.node_id, ADDRESSES, "dead", "alice"),))
+    trio.run(_open_snapshot(home).save, SavedMembers(listed=(_SAVED_MEMBER,)))
+
+
+def _write_last_seen(home: Home) -> None:
+    trio.run(_open_snapshot(home).save, SavedMembers(last_seen=(_SAVED_MEMBER,)))
+
+
+def _read_members(home: Home) -> list[object]:
+    return [trio.run(_open_snapshot(home).load).listed, home.has_saved_members()]
 
 
 def _write_journal(home: Home) -> None:
@@ -190,8 +199,9 @@ ENCODINGS = {
     ),
     "stamps of a checkout": _in_home(_write_checkout_stamps, _read_checkout_stamps),
     "config.toml": _in_home(lambda home: update_config(home, _SETTINGS), _read_config),
-    "members.json": _in_home(
-        _write_members, lambda home: [trio.run(_open_snapshot(home).load), home.has_saved_members()]
+    "members.json": _in_home(_write_members, _read_members),
+    "members.json with last addresses": _in_home(
+        _write_last_seen, lambda home: trio.run(_open_snapshot(home).load)
     ),
     "node.hosts": _in_home(_write_hosts, Home._read_hosts),
     "node.invite-hosts": _in_home(

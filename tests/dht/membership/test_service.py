@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from gossipcache.auth.trust import load_trust_store
 from gossipcache.dht.membership import service
-from gossipcache.dht.membership.member import MemberProfile, SavedMember
+from gossipcache.dht.membership.member import MemberProfile, SavedMember, SavedMembers
 from gossipcache.dht.membership.push_pull import (
     JOIN_GRACE_PERIOD_S,
     MAX_CONCURRENT_SYNCS,
@@ -157,9 +157,11 @@ class Node:
     ) -> None:
         self.network.nodes[address(self.number)] = self
         self.network.board.connect(self.links)
+        # Without `last_seen`, the file of an earlier build is loaded like this.
+        saved = SavedMembers(listed=last_members, last_seen=last_members)
         with self.scope:
             await self.service.run(
-                self.datagrams, address(self.number), last_members, task_status=task_status
+                self.datagrams, address(self.number), saved, task_status=task_status
             )
         del self.network.nodes[address(self.number)]
         self.network.board.disconnect(self.links)
@@ -258,7 +260,7 @@ async def test_standalone_node_forms_single_member_ring(
 ) -> None:
     node = Node(FakeNetwork(), 0)
     assert node.service.members() == ()
-    await nursery.start(node.service.run, None, None)
+    await nursery.start(node.service.run, None, None, SavedMembers())
     assert node.service.joined.is_set()
     assert list(node.service.ring().members) == []
     node.service.mark_active()

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from dataclasses import replace
 from pathlib import PurePath
 
@@ -11,7 +12,12 @@ import pytest
 import trio
 import trio.testing
 
-from gossipcache.dht.membership.member import Member, SavedMember, select_members_to_save
+from gossipcache.dht.membership.member import (
+    Member,
+    SavedMember,
+    SavedMembers,
+    select_members_to_save,
+)
 from gossipcache.dht.membership.snapshot import WRITE_RETRY_INTERVAL_S, MemberSnapshot
 from gossipcache.model.ids import NodeId
 from gossipcache.protocol.messages.membership import MemberState
@@ -43,8 +49,8 @@ class StubMembership:
         self._members: tuple[SavedMember, ...] = ()
         self._changed = trio.Event()
 
-    def take_snapshot(self) -> tuple[SavedMember, ...]:
-        return self._members
+    def take_snapshot(self) -> SavedMembers:
+        return SavedMembers(self._members)
 
     def set_members(self, *members: SavedMember) -> None:
         self._members, self.version = members, self.version + 1
@@ -103,11 +109,28 @@ async def test_snapshot_loads_only_for_same_cluster(
     async with run_save_loop(disk) as membership:
         membership.set_members(make_saved_member(1), make_saved_member(2, state="dead"))
         await trio.sleep(1)
-    assert await make_snapshot(disk).load() == (
-        make_saved_member(1),
-        make_saved_member(2, state="dead"),
+    assert await make_snapshot(disk).load() == SavedMembers(
+        (
+            make_saved_member(1),
+            make_saved_member(2, state="dead"),
+        )
     )
-    assert await make_snapshot(disk, b"another1").load() == ()
+    assert await make_snapshot(disk, b"another1").load() == SavedMembers()
+
+
+async def test_last_seen_members_are_saved_apart_from_listed_ones() -> None:
+    """An earlier build reads only the listed ones, and would wait for the others."""
+    disk = SimDisk()
+    disk.make_dirs(PATH.parent)
+    saved = SavedMembers((make_saved_member(1),), last_seen=(make_saved_member(2),))
+    await make_snapshot(disk).save(saved)
+    assert await make_snapshot(disk).load() == saved
+
+    with closing(disk.open(PATH, "read")) as file:
+        fields = json.loads(file.read_at(0, file.size()))
+    del fields["last_seen"]
+    write_file_atomically(disk, PATH, json.dumps(fields).encode())
+    assert await make_snapshot(disk).load() == SavedMembers(saved.listed, last_seen=saved.listed)
 
 
 async def test_new_member_is_saved_promptly_when_list_was_just_written(
@@ -121,7 +144,7 @@ async def test_new_member_is_saved_promptly_when_list_was_just_written(
         await trio.sleep(0.5)
         membership.set_members(first, second)
         await trio.sleep(0.5)
-    assert await make_snapshot(disk).load() == (first, second)
+    assert await make_snapshot(disk).load() == SavedMembers((first, second))
 
 
 async def test_snapshot_of_another_cluster_is_overwritten(
@@ -133,11 +156,11 @@ async def test_snapshot_of_another_cluster_is_overwritten(
         membership.set_members(make_saved_member(1))
         await trio.sleep(1)
     moved = make_snapshot(disk, b"another1")
-    assert await moved.load() == ()
+    assert await moved.load() == SavedMembers()
     nursery.start_soon(moved.save_loop, StubMembership())
     await trio.sleep(1)
-    assert await make_snapshot(disk).load() == ()
-    assert await make_snapshot(disk, b"another1").load() == ()
+    assert await make_snapshot(disk).load() == SavedMembers()
+    assert await make_snapshot(disk, b"another1").load() == SavedMembers()
     nursery.cancel_scope.cancel()
 
 
@@ -154,7 +177,7 @@ async def test_corrupt_snapshot_loads_as_empty(
     disk = SimDisk()
     disk.make_dirs(PATH.parent)
     write_file_atomically(disk, PATH, damage)
-    assert await make_snapshot(disk).load() == ()
+    assert await make_snapshot(disk).load() == SavedMembers()
     assert str(PATH) in caplog.text
 
 
@@ -169,10 +192,10 @@ async def test_save_keeps_old_snapshot_and_retries_when_disk_is_full(
         disk.medium.capacity_bytes = 0
         membership.set_members(make_saved_member(2))
         await trio.sleep(3 * WRITE_RETRY_INTERVAL_S)
-        assert await make_snapshot(disk).load() == (make_saved_member(1),)
+        assert await make_snapshot(disk).load() == SavedMembers((make_saved_member(1),))
         disk.medium.capacity_bytes = 2**30
         await trio.sleep(WRITE_RETRY_INTERVAL_S)
-        assert await make_snapshot(disk).load() == (make_saved_member(2),)
+        assert await make_snapshot(disk).load() == SavedMembers((make_saved_member(2),))
         assert len(caplog.records) == 1
         disk.medium.capacity_bytes = 0
         membership.set_members(make_saved_member(3))
@@ -191,7 +214,10 @@ async def test_node_rejoins_from_snapshot_without_seeds(
     await nursery.start(late.run, (make_saved_member(7, state="dead"),))
     assert late.service.joined.is_set(), "it does not wait for who was gone"
     await wait_until(lambda: early.count_live() == late.count_live() == 2, limit_s=5)
-    assert {each.node_id for each in late.service.take_snapshot()} == {node_id(1), node_id(7)}
+    assert {each.node_id for each in late.service.take_snapshot().listed} == {
+        node_id(1),
+        node_id(7),
+    }
     nursery.cancel_scope.cancel()
 
 
@@ -260,5 +286,5 @@ async def test_loopback_node_discards_snapshot_when_seed_responds(
     await nursery.start(moving.run, (make_saved_member(1),))
     await trio.sleep(60)
     assert (old.count_live(), new.count_live(), moving.count_live()) == (1, 2, 2)
-    assert [each.node_id for each in moving.service.take_snapshot()] == [node_id(2)]
+    assert [each.node_id for each in moving.service.take_snapshot().listed] == [node_id(2)]
     nursery.cancel_scope.cancel()
