@@ -11,6 +11,9 @@ from pathlib import PurePath
 
 from gossipcache.files.dir_handles import DirectoryMoved
 from gossipcache.files.reserved_names import is_reserved_name
+from gossipcache.files.stat_cache import is_replaced
+from gossipcache.system.disk import OsDisk
+from gossipcache.system.filesystem import FileStat
 
 
 class OutputReplaced(DirectoryMoved):
@@ -25,7 +28,7 @@ class OutputIdentity:
     def __init__(self, path: PurePath) -> None:
         self._path = path
         self._directory_fd: int | None = None
-        self._file_stat: os.stat_result | None = None
+        self._file_stat: FileStat | None = None
         self.record()
 
     @property
@@ -45,7 +48,7 @@ class OutputIdentity:
         except OSError:
             # An open file would keep the space that `remove_first` has to free.
             with suppress(OSError):
-                self._file_stat = os.lstat(self._path)
+                self._file_stat = OsDisk().stat(self._path)
 
     def check(self) -> None:
         """Raise `OutputReplaced` unless the path is missing, empty, or the recorded output."""
@@ -60,11 +63,12 @@ class OutputIdentity:
         return not all(map(is_reserved_name, os.listdir(self._path)))
 
     def _is_other_file(self) -> bool:
-        old, new = self._file_stat, os.lstat(self._path)
-        if old is None or new.st_mtime_ns != old.st_mtime_ns:  # `cp` keeps the inode.
+        old, new = self._file_stat, OsDisk().stat(self._path)
+        if new is None:
+            return False
+        if old is None or new.mtime_ns != old.mtime_ns:  # `cp` keeps the inode.
             return True
-        # Some file systems make up inode numbers, and removing a hard link changes the ctime.
-        return new.st_ino != old.st_ino and new.st_ctime_ns != old.st_ctime_ns
+        return is_replaced(old, new)
 
     def close(self) -> None:
         if self._directory_fd is not None:

@@ -203,7 +203,6 @@ def _write_content(
     if not is_tree and result.size < MIN_COMPARED_BYTES:
         return write()
     from gossipcache.client.export.output_cache import OutputStatCache
-    from gossipcache.files.leftovers import LeftoversRemain
 
     stat_cache, checker = OutputStatCache(home, request, is_tree=is_tree), None
     if is_tree:
@@ -213,13 +212,9 @@ def _write_content(
     if request.dry_run:
         return write(checker=checker, known=stat_cache.known)
     try:
-        exported = write(checker=checker, known=stat_cache.known)
+        with stat_cache.handle_leftovers(result):
+            exported = write(checker=checker, known=stat_cache.known)
         stat_cache.record_export()
-    except LeftoversRemain as error:
-        if error.is_transient:
-            stat_cache.record_export()
-        error.content = result
-        raise
     finally:
         stat_cache.save()  # Even after a failure, we need not read those files again.
     return exported
