@@ -238,14 +238,19 @@ class Proposer:
             lambda responses: len(collect_quorums(responses)) == len(needed),
         )
         for node, response in responses.items():
-            if isinstance(response, PaxosResponse) and response.ring is not None:
-                self.acceptor.observe_ring(node, response.ring)
-            # We may have missed a purge, and would then take a deleted record for a lost one.
-            if isinstance(response, PaxosResponse) and ring == self.acceptor.ring:
-                self.acceptor.observe_purge(response.forgotten)
-            for row in _get_register_results(response):
-                self._counter = max(self._counter, row.register.promised.counter)
+            if isinstance(response, PaxosResponse):
+                self._observe_response(ring, node, response)
         return collect_quorums(responses)
+
+    def _observe_response(self, ring: VersionedRing, node: NodeId, response: PaxosResponse) -> None:
+        """Catch up with what a replica has answered to a request for `ring`."""
+        if response.ring is not None:
+            self.acceptor.observe_ring(node, response.ring)
+        # We may have missed a purge, and would then take a deleted record for a lost one.
+        if ring == self.acceptor.ring:
+            self.acceptor.observe_purge(response.forgotten)
+        for row in response.answers:
+            self._counter = max(self._counter, row.register.promised.counter)
 
 
 def compute_backoff_s(attempt: int, rng: random.Random) -> float:
