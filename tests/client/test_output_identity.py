@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import shutil
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from threading import Event
+from typing import Any
 
 import pytest
 
+from gossipcache.client.export.output_identity import OutputIdentity, OutputReplaced
 from gossipcache.errors import Conflict
 from gossipcache.files.staging import StagedEntries
 from tests.e2e.cluster import LIMIT_S
@@ -96,3 +101,25 @@ def test_export_adds_to_directory_that_another_machine_has_created(
     disturb_commit(monkeypatch, lambda: write_files(output, {"shard": b"theirs"}))
     daemon.cache.export("model", output)
     assert read_files(output) == {"shard": b"theirs", "weights": b"new"}
+
+
+@pytest.mark.parametrize("code", [errno.ENOENT, errno.ESTALE], ids=["exFAT", "sshfs"])
+def test_identity_judges_path_when_removed_directory_has_no_stat(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int
+) -> None:
+    output, stat = tmp_path / "old", os.stat
+
+    def stat_like_fuse(path: Path | int, **options: Any) -> os.stat_result:
+        found = stat(path, **options)
+        if not found.st_nlink:
+            raise OSError(code, os.strerror(code))
+        return found
+
+    monkeypatch.setattr(os, "stat", stat_like_fuse)
+    with closing(OutputIdentity(output)) as identity:
+        shutil.rmtree(output)
+        output.mkdir()
+        identity.check()
+        (tmp_path / "good").rename(output)
+        with pytest.raises(OutputReplaced):
+            identity.check()

@@ -5,6 +5,7 @@ The user's `overwrite` and `delete` were meant for what the path held when the c
 
 from __future__ import annotations
 
+import errno
 import os
 from contextlib import suppress
 from pathlib import PurePath
@@ -58,9 +59,20 @@ class OutputIdentity:
                 raise make_replaced_error(self._path)
 
     def _is_other_directory(self) -> bool:
-        if self._directory_fd is not None and os.path.samefile(self._directory_fd, self._path):
+        if self._is_recorded_directory():
             return False
         return not all(map(is_reserved_name, os.listdir(self._path)))
+
+    def _is_recorded_directory(self) -> bool:
+        if self._directory_fd is None:
+            return False
+        try:
+            return os.path.samefile(self._directory_fd, self._path)
+        except OSError as error:
+            # FUSE and NFS cannot stat a directory that has been removed.
+            if error.errno in (errno.ENOENT, errno.ESTALE):
+                return False
+            raise
 
     def _is_other_file(self) -> bool:
         old, new = self._file_stat, OsDisk().stat(self._path)
