@@ -11,7 +11,7 @@ import io
 import os
 import re
 import shutil
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from glob import has_magic
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -300,9 +300,11 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
                 self._check_untagged_target(step, target)
             steps += planned
         in_use = {(step.task.name, step.task.tag) for step in steps}
+        sources = frozenset(in_use)
         for task, target in steps:
             if task.path:
                 raise _make_member_error("move", f"{task.name}/{task.path}")
+            self._check_uncovers_nothing("move", _join_tag(task.name, task.tag), sources)
             if target in in_use:
                 message = "cannot move onto another of the moved files"
                 raise OSError(errno.EINVAL, message, _join_tag(*target))
@@ -405,12 +407,19 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         if maxdepth is not None and maxdepth < 1:
             raise ValueError(f"invalid maxdepth: {maxdepth}")
         tasks: list[ClusterEntry] = []
+        literals: list[str] = []
         for item in map(stringify_path, [path] if isinstance(path, str | os.PathLike) else path):
+            paths, is_recursive, depth = [item], recursive, maxdepth
             if self._is_pattern(item):
-                tasks += self._select_matches(item, recursive=recursive, maxdepth=maxdepth)
-            else:
-                tasks += self._select_tasks(item, recursive=recursive, maxdepth=maxdepth)
-        for cid, tag in dict.fromkeys((task.name, task.tag) for task in tasks):
+                paths = self._expand_pattern(item, recursive=recursive, maxdepth=maxdepth)
+                is_recursive, depth = recursive and maxdepth is None, None
+            for literal in paths:
+                tasks += self._select_tasks(literal, recursive=is_recursive, maxdepth=depth)
+            literals += paths
+        names = dict.fromkeys((task.name, task.tag) for task in tasks)
+        for literal in literals:
+            self._check_uncovers_nothing("delete", literal, names)
+        for cid, tag in names:
             # Another client may have been faster.
             with _translate_errors(cid), suppress(EntryNotFound):
                 self._cache.delete(cid, tag)
@@ -418,30 +427,35 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
     def rm_file(self, path: str) -> None:
         """Delete one file on all nodes. `path` is not a pattern."""
         (task,) = self._select_tasks(path, recursive=False, maxdepth=None)
+        self._check_uncovers_nothing("delete", path, ())
         with _translate_errors(path):
             self._cache.delete(task.name, task.tag)
 
-    def _select_matches(
-        self, pattern: str, *, recursive: bool, maxdepth: int | None
-    ) -> list[ClusterEntry]:
-        """Return the entries that `rm` deletes for a glob pattern."""
+    def _check_uncovers_nothing(
+        self, action: str, path: str, removed: Container[tuple[str, str]]
+    ) -> None:
+        """Raise `PermissionError` if a directory task has `path` too, unless it is `removed`.
+
+        A name hides that file, which would return once the name is gone.
+        """
+        name, tag = _split_tag(self._strip_protocol(path))
+        parent, _, child = name.rpartition("/")
+        with suppress(FileNotFoundError), _translate_errors(path):
+            directory = self._stat(parent, tag)
+            if (directory.name, tag) in removed:
+                return
+            if any(file.path.partition("/")[0] == child for file in self._cache.files(parent, tag)):
+                raise _make_member_error(action, path)
+
+    def _expand_pattern(self, pattern: str, *, recursive: bool, maxdepth: int | None) -> list[str]:
+        """Return the paths that `rm` deletes for a glob pattern."""
         matches = self.glob(pattern, maxdepth=maxdepth, detail=True)
         if not matches:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), pattern)
         if recursive and maxdepth is None:
-            paths = [path for path in matches if self._parent(path) not in matches]
-            return [
-                task
-                for path in paths
-                for task in self._select_tasks(path, recursive=True, maxdepth=None)
-            ]
+            return [path for path in matches if self._parent(path) not in matches]
         expanded = self.expand_path(pattern, recursive, maxdepth)
-        paths = [path for path in expanded if not self.isdir(path)]
-        return [
-            task
-            for path in paths
-            for task in self._select_tasks(path, recursive=False, maxdepth=None)
-        ]
+        return [path for path in expanded if not self.isdir(path)]
 
     def _select_tasks(
         self, path: str, *, recursive: bool, maxdepth: int | None

@@ -483,6 +483,33 @@ def test_rm_and_mv_treat_existing_name_as_literal(files: Any, node: LocalNode) -
 
 
 @pytest.mark.slow
+def test_rm_and_mv_refuse_name_that_hides_imported_file(
+    files: Any, node: LocalNode, tmp_path: Path
+) -> None:
+    (tmp_path / "mask").mkdir()
+    (tmp_path / "mask/0").write_bytes(b"imported")
+    node.import_file(tmp_path, "store")
+    files.pipe({"store/mask/0": b"edited", "store/mask/1": b"added", "other": b""})
+    refused = [
+        partial(files.rm, ["other", "store/mask/0"]),
+        partial(files.rm, "store/mask", recursive=True),
+        partial(files.rm, "store/mask/*"),
+        partial(files.rm_file, "store/mask/0"),
+        partial(files.mv, "store/mask/0", "moved"),
+    ]
+
+    for call in refused:
+        with pytest.raises(PermissionError):
+            call()
+    assert len(node.list()) == 4
+    assert files.cat("store/mask/0") == b"edited"
+
+    files.rm("store/mask/1")  # It hides nothing.
+    files.rm(["store/mask/0", "store"], recursive=True)
+    assert files.find("") == ["other"]
+
+
+@pytest.mark.slow
 def test_rm_and_mv_change_nothing_when_refused(tree: Any, node: LocalNode) -> None:
     calls: list[tuple[int, Any, list[Any]]] = [
         (errno.ENOENT, tree.rm, [["d/a", "missing"]]),
