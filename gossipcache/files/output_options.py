@@ -37,10 +37,15 @@ class OutputOptions:
     """Whether the caller deals with a full disk before it stages anything."""
     check_output: Callable[[], None] = lambda: None
     """Raises `DirectoryMoved` if the path no longer leads to what the user meant to update."""
+    before_commit: Callable[[], None] = lambda: None
+    """Called when everything is staged, and nothing is in place yet."""
 
     @classmethod
     def from_request(
-        cls, request: ExportRequest, check_output: Callable[[], None] = lambda: None
+        cls,
+        request: ExportRequest,
+        check_output: Callable[[], None] = lambda: None,
+        before_commit: Callable[[], None] = lambda: None,
     ) -> OutputOptions:
         return cls(
             umask=request.umask,
@@ -51,6 +56,7 @@ class OutputOptions:
             dry_run=request.dry_run,
             may_have_links=True,
             check_output=check_output,
+            before_commit=before_commit,
         )
 
 

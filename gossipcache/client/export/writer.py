@@ -213,7 +213,11 @@ def _write_content(
         return write(checker=checker, known=stat_cache.known)
     try:
         with stat_cache.handle_leftovers(result):
-            exported = write(checker=checker, known=stat_cache.known)
+            exported = write(
+                checker=checker,
+                known=stat_cache.known,
+                before_commit=stat_cache.record_foreign_paths,
+            )
         stat_cache.record_export()
     finally:
         stat_cache.save()  # Even after a failure, we need not read those files again.
@@ -230,6 +234,7 @@ def write_output(
     is_scratch: bool,
     wait_until_verified: Callable[[], None] = lambda: None,
     check_output: Callable[[], None] = lambda: None,
+    before_commit: Callable[[], None] = lambda: None,
     checker: OutputChecker | None = None,
     known: KnownFiles | None = None,
 ) -> ExportResult:
@@ -244,7 +249,7 @@ def write_output(
         checker=checker,
         known=known,
     )
-    options = OutputOptions.from_request(request, check_output)
+    options = OutputOptions.from_request(request, check_output, before_commit)
     link = result.may_link
     with compare_output(disk, content, request.path, options, token=token, link=link) as writer:
         method = "copy" if options.dry_run else writer.write(content, link=link)
