@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from contextlib import closing
 from pathlib import PurePath
 from typing import Literal
@@ -107,8 +108,10 @@ class DirHandleCache:
                 found, ours = directory.stat(), self.open(parts).stat()
         except (FileNotFoundError, NotADirectoryError) as error:
             raise _make_moved_error(path) from error
-        except OSError:  # The path may be too long, which is no obstacle to a handle.
-            return
+        except OSError as error:
+            if error.errno == errno.ESTALE:  # FUSE and NFS say so of a directory that was removed.
+                raise _make_moved_error(path) from error
+            return  # The path may be too long, which is no obstacle to a handle.
         if found is None or ours is None or found.file_id != ours.file_id:
             raise _make_moved_error(path)
 

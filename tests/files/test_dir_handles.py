@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import errno
 import os
 from contextlib import closing
 from pathlib import Path
@@ -8,7 +9,9 @@ import pytest
 
 from gossipcache.errors import Conflict
 from gossipcache.files.atomic_write import StagedOutput
+from gossipcache.files.dir_handles import DirectoryMoved
 from gossipcache.files.output_options import OutputOptions
+from gossipcache.system.disk import OsDisk
 from tests.files.outputs import open_output
 from tests.transfer.samples import StoreHarness
 
@@ -66,3 +69,15 @@ def test_staging_directory_with_same_inode_but_other_owner_is_rejected(
         os.chown(root / directories[0] / ".gossipcache-t.part", 12345, 12345)
         with pytest.raises(Conflict, match="replaced"):
             out.staged.create_file((directories[0], "file"))
+
+
+def test_stale_handle_counts_as_moved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """So sshfs answers after `rm -rf` and `mkdir`. The export has to start afresh."""
+
+    def fail() -> None:
+        raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
+
+    with closing(StagedOutput(OsDisk(), tmp_path, OutputOptions(), token="t")) as out:
+        monkeypatch.setattr(out.dirs.open(()), "stat", fail)
+        with pytest.raises(DirectoryMoved):
+            out.check_not_moved()
