@@ -11,8 +11,9 @@ import io
 import os
 import re
 import shutil
-from collections.abc import Callable, Container, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import cache
 from glob import has_magic
 from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import quote, unquote
@@ -35,8 +36,9 @@ from gossipcache.errors import (
     WrongType,
     use_basic_hints,
 )
-from gossipcache.model.ids import normalize_cid
+from gossipcache.model.ids import list_parent_names, normalize_cid
 from gossipcache.model.results import ClusterEntry, ImportResult, StatResult
+from gossipcache.requests import ResolveRequest, TaskQuery
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -300,15 +302,14 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
                 self._check_untagged_target(step, target)
             steps += planned
         in_use = {(step.task.name, step.task.tag) for step in steps}
-        sources = frozenset(in_use)
         for task, target in steps:
             if task.path:
                 raise _make_member_error("move", f"{task.name}/{task.path}")
-            self._check_uncovers_nothing("move", _join_tag(task.name, task.tag), sources)
             if target in in_use:
                 message = "cannot move onto another of the moved files"
                 raise OSError(errno.EINVAL, message, _join_tag(*target))
             in_use.add(target)
+        self._check_paths_vanish("move", [step.task for step in steps])
         for task, (name, tag) in steps:
             with _translate_errors(task.name):
                 self._cache.move(task.name, name, task.tag, to_tag=tag, replace=True)
@@ -409,17 +410,16 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         tasks: list[ClusterEntry] = []
         literals: list[str] = []
         for item in map(stringify_path, [path] if isinstance(path, str | os.PathLike) else path):
-            paths, is_recursive, depth = [item], recursive, maxdepth
-            if self._is_pattern(item):
-                paths = self._expand_pattern(item, recursive=recursive, maxdepth=maxdepth)
-                is_recursive, depth = recursive and maxdepth is None, None
-            for literal in paths:
-                tasks += self._select_tasks(literal, recursive=is_recursive, maxdepth=depth)
-            literals += paths
-        names = dict.fromkeys((task.name, task.tag) for task in tasks)
-        for literal in literals:
-            self._check_uncovers_nothing("delete", literal, names)
-        for cid, tag in names:
+            if not self._is_pattern(item):
+                tasks += self._select_tasks(item, recursive=recursive, maxdepth=maxdepth)
+                literals.append(item)
+                continue
+            is_whole = recursive and maxdepth is None  # Otherwise the matches are single files.
+            for match in self._expand_pattern(item, recursive=recursive, maxdepth=maxdepth):
+                tasks += self._select_tasks(match, recursive=is_whole, maxdepth=None)
+                literals.append(match)
+        self._check_paths_vanish("delete", tasks, literals)
+        for cid, tag in dict.fromkeys((task.name, task.tag) for task in tasks):
             # Another client may have been faster.
             with _translate_errors(cid), suppress(EntryNotFound):
                 self._cache.delete(cid, tag)
@@ -427,25 +427,35 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
     def rm_file(self, path: str) -> None:
         """Delete one file on all nodes. `path` is not a pattern."""
         (task,) = self._select_tasks(path, recursive=False, maxdepth=None)
-        self._check_uncovers_nothing("delete", path, ())
+        self._check_paths_vanish("delete", [task])
         with _translate_errors(path):
             self._cache.delete(task.name, task.tag)
 
-    def _check_uncovers_nothing(
-        self, action: str, path: str, removed: Container[tuple[str, str]]
+    def _check_paths_vanish(
+        self, action: str, tasks: Sequence[ClusterEntry | StatResult], paths: Sequence[str] = ()
     ) -> None:
-        """Raise `PermissionError` if a directory task has `path` too, unless it is `removed`.
+        """Raise `PermissionError` if one of `tasks` or `paths` would outlast the `tasks`.
 
-        A name hides that file, which would return once the name is gone.
+        That happens if a directory task has the same path, which a name only hides.
         """
-        name, tag = _split_tag(self._strip_protocol(path))
-        parent, _, child = name.rpartition("/")
-        with suppress(FileNotFoundError), _translate_errors(path):
-            directory = self._stat(parent, tag)
-            if (directory.name, tag) in removed:
-                return
-            if any(file.path.partition("/")[0] == child for file in self._cache.files(parent, tag)):
-                raise _make_member_error(action, path)
+        removed_trees = {(task.name, task.tag) for task in tasks if task.kind == "tree"}
+        names = [_split_tag(self._strip_protocol(path)) for path in paths]
+        names += [(task.name, task.tag) for task in tasks]
+        list_children = cache(self._list_imported_children)
+        for name, tag in names:
+            if any((parent, tag) in removed_trees for parent in list_parent_names(name)):
+                continue
+            parent, _, child = name.rpartition("/")
+            if parent and child in list_children(parent, tag):
+                raise _make_member_error(action, _join_tag(name, tag))
+
+    def _list_imported_children(self, name: str, tag: str) -> set[str]:
+        """Return the children that a directory task gives the path `name`, if any does."""
+        with suppress(FileNotFoundError), _translate_errors(name):
+            # Unlike `stat` and `files`, this needs no reachable copy of a single file.
+            if self._cache._send(ResolveRequest(TaskQuery(name, tag))).kind == "tree":
+                return {file.path.partition("/")[0] for file in self._cache.files(name, tag)}
+        return set()
 
     def _expand_pattern(self, pattern: str, *, recursive: bool, maxdepth: int | None) -> list[str]:
         """Return the paths that `rm` deletes for a glob pattern."""

@@ -494,6 +494,7 @@ def test_rm_and_mv_refuse_name_that_hides_imported_file(
         partial(files.rm, ["other", "store/mask/0"]),
         partial(files.rm, "store/mask", recursive=True),
         partial(files.rm, "store/mask/*"),
+        partial(files.rm, "store", recursive=True, maxdepth=2),
         partial(files.rm_file, "store/mask/0"),
         partial(files.mv, "store/mask/0", "moved"),
     ]
