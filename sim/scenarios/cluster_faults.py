@@ -26,12 +26,11 @@ from sim.scenarios.helpers.partitions import (
     FILE_BYTES,
     check_recovered,
     check_writes_survive,
-    find_unrecovered,
+    expect_recovered,
     write_on_side,
 )
 
 DETECTION_TIMEOUT_S = 60.0
-RECOVERY_TIMEOUT_S = 90.0
 SETTLE_S = 6.0
 
 
@@ -59,7 +58,7 @@ class _FaultRun:
         await cluster.start_all(cluster.machines)
         await cluster.wait_converged(len(cluster.machines))
         await self._wait_until_alone(self._trusted)
-        await self._wait_recovered()
+        await expect_recovered(cluster)
         cluster.oracle.is_linearizable = False
         self._base = await cluster.import_content("n0", "counter", FILE_BYTES)
         for cid in ("model", "deleted"):
@@ -207,20 +206,12 @@ class _FaultRun:
             if is_provisional and not (kept and kept.is_current):
                 cluster.report_violation("a provisional write superseded a confirmed version")
 
-    async def _wait_recovered(self) -> None:
-        cluster = self._cluster
-        await cluster.expect_eventually(
-            "the cluster has recovered",
-            lambda: find_unrecovered(cluster, cluster.running_names()) is None,
-            RECOVERY_TIMEOUT_S,
-        )
-
     async def check(self) -> None:
         cluster, machine = self._cluster, self._trusted[0]
         await cluster.wait_converged(len(cluster.running_names()))
-        await self._wait_recovered()
+        await expect_recovered(cluster)
         await trio.sleep(SETTLE_S)
-        await self._wait_recovered()
+        await expect_recovered(cluster)
         check_recovered(cluster, cluster.running_names(), may_change_epoch=self._may_change_epoch)
         await check_writes_survive(cluster, machine, self._writes)
         for cid in ("forbidden", *(() if self._may_change_epoch else ("deleted",))):

@@ -24,7 +24,7 @@ from sim.cluster.security import SimAuthority
 from sim.faults import Partition
 from sim.harness.scenario import ScenarioContext, scenario
 from sim.network.impairment import Impairment
-from sim.scenarios.helpers.partitions import FILE_BYTES, find_unrecovered
+from sim.scenarios.helpers.partitions import FILE_BYTES, expect_recovered
 
 Departure = Literal["leave", "forget", "revoke", "switch off"]
 
@@ -32,7 +32,6 @@ MEMBER_TTL_S = 120.0
 DETECTION_S = 35.0
 REAPING_S = DETECTION_S + MEMBER_TTL_S
 MERGE_TIMEOUT_S = 60.0
-RECOVERY_TIMEOUT_S = 90.0
 SETTLE_S = 15.0
 MAX_DIALS_PER_MINUTE = 20
 """At the address of a machine that is only off. A dead member gets about 50."""
@@ -105,9 +104,9 @@ class _MergeRun:
         cluster = self._cluster
         await cluster.start_all(cluster.machines)
         await cluster.wait_converged(len(cluster.machines))
-        await self._wait_recovered()
+        await expect_recovered(cluster)
         await _restart_without_seeds(cluster, self._members)
-        await self._wait_recovered()
+        await expect_recovered(cluster)
         cluster.oracle.is_linearizable = False
 
     async def remove_machine(self) -> None:
@@ -127,7 +126,7 @@ class _MergeRun:
             case "switch off":
                 await cluster.stop(gone)
         await cluster.wait_converged(len(self._members))
-        await self._wait_recovered()
+        await expect_recovered(cluster)
 
     async def split(self) -> None:
         cluster, rng = self._cluster, self._rng
@@ -212,7 +211,7 @@ class _MergeRun:
         if self._has_purged:
             await trio.sleep(DETECTION_S)
             await self._settle_old_copies()
-        await self._wait_recovered()
+        await expect_recovered(cluster)
         await trio.sleep(SETTLE_S)
         for name in self._members:
             for cid, content in self._contents.items():
@@ -263,11 +262,3 @@ class _MergeRun:
                 for problem in node.services.membership.list_problems():
                     cluster.report_violation(f"{name} reports: {problem.message}")
         await cluster.kill(stranger.name)
-
-    async def _wait_recovered(self) -> None:
-        cluster = self._cluster
-        await cluster.expect_eventually(
-            "the cluster has recovered",
-            lambda: find_unrecovered(cluster, cluster.running_names()) is None,
-            RECOVERY_TIMEOUT_S,
-        )

@@ -15,6 +15,7 @@ from sim.cluster.cluster import SimCluster
 NAMES = ("model", "dataset", "counter")
 FILE_BYTES = 500
 REPLICA_COUNT = 3
+RECOVERY_TIMEOUT_S = 90.0
 ANNOUNCE_TIMEOUT_S = 15.0
 """A holder announces its copies to a restarted scheduler after its next heartbeat."""
 
@@ -75,6 +76,15 @@ def find_unrecovered(cluster: SimCluster, machines: list[str]) -> str | None:
         ):
             return "the outcome of a write is still unknown"
     return None
+
+
+async def expect_recovered(cluster: SimCluster) -> None:
+    """Wait until the running nodes have recovered, or report a violation."""
+    await cluster.expect_eventually(
+        "the cluster has recovered",
+        lambda: find_unrecovered(cluster, cluster.running_names()) is None,
+        RECOVERY_TIMEOUT_S,
+    )
 
 
 def check_recovered(cluster: SimCluster, machines: list[str], *, may_change_epoch: bool) -> None:
