@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from gossipcache.dht.membership.member import MAX_SAVED_MEMBERS
+from gossipcache.errors import NodeUnreachable
 from gossipcache.model.config import SwimConfig
 from sim.cluster.security import SimAuthority
 from tests.node.harness import SimCluster, run_in_cluster
@@ -33,6 +34,15 @@ async def start_without_memory(world: SimCluster, name: str) -> None:
     machine = world.machines[name]
     machine.disk.remove(machine.config.home / "members.json")
     await world.start(name)
+
+
+async def start_stranger(world: SimCluster, *, at: str) -> str:
+    """Start a node of another cluster at the address of a machine that has gone."""
+    gone, authority = world.machines[at], SimAuthority(world.streams.get("other cluster"))
+    stranger = world.add_machine(authority=authority, join=(), listen=gone.config.listen)
+    stranger.ip = gone.ip
+    await world.start(stranger.name)
+    return stranger.name
 
 
 async def count_dials(world: SimCluster, name: str) -> int:
@@ -109,14 +119,15 @@ def test_forget_ends_dials_when_member_was_reaped_before_restart() -> None:
     run_in_cluster(test, nodes=4, swim=SWIM)
 
 
-def test_recovery_ends_dials_of_stolen_machine() -> None:
+@pytest.mark.parametrize("restarted", [[], ["n0", "n1", "n2"]])
+def test_recovery_ends_dials_of_stolen_machine(restarted: list[str]) -> None:
     async def test(world: SimCluster) -> None:
         drop_seeds(world)
-        for name in world.running_names():
-            await restart(world, name)
-        await world.wait_converged(4)
         await world.stop("n3")
         await trio.sleep(REAPING_S)
+        for name in restarted:  # A restarted node no longer knows which key has admitted it.
+            await restart(world, name)
+        await world.wait_converged(3)
         key = world.authority.root_key.seed
 
         await world.run_on_node("n0", lambda node: node.recover(key, trusted=["n1", "n2"]))
@@ -130,18 +141,25 @@ def test_recovery_ends_dials_of_stolen_machine() -> None:
 @pytest.mark.parametrize("is_reaped", [False, True])
 def test_other_cluster_at_old_address_raises_no_problem(is_reaped: bool) -> None:
     async def test(world: SimCluster) -> None:
-        gone = world.machines["n1"]
         await world.kill("n1")
         await trio.sleep(REAPING_S if is_reaped else 0.0)
-        authority = SimAuthority(world.streams.get("other cluster"))
-        stranger = world.add_machine(authority=authority, join=(), listen=gone.config.listen)
-        stranger.ip = gone.ip
-        await world.start(stranger.name)
+        stranger = await start_stranger(world, at="n1")
 
         assert await count_dials(world, "n1") > 0
 
-        for name in ("n0", stranger.name):
+        for name in ("n0", stranger):
             assert world.alive_members(name) == {name}
             assert world.node(name).services.membership.list_problems() == ()
 
     run_in_cluster(test, nodes=2, swim=SWIM)
+
+
+def test_peer_does_not_take_other_cluster_for_its_scheduler() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.kill("n0")
+        await start_stranger(world, at="n0")
+        await trio.sleep(REAPING_S)
+        (problem,) = world.node("n1").services.membership.list_problems()
+        assert problem.code == NodeUnreachable.code
+
+    run_in_cluster(test, nodes=1, peers=1)

@@ -17,6 +17,9 @@ from gossipcache.model.ids import Address, NodeId
 REDIAL_PERIOD_INTERVALS = 15
 """The time between rounds of dials, in probe intervals."""
 MAX_ABSENT_MEMBERS = 40
+MAX_SAVED_LIVE_MEMBERS = 8
+"""How many of those places the snapshot gives to live members, which leaves 32 for the others.
+They may be cut off while this node is stopped, so they count as absent when it starts."""
 _REDIAL_FANOUT = 4
 """The expected number of schedulers that dial in a round, however many there are."""
 _RECENT_MEMBER_COUNT = 4
@@ -33,7 +36,7 @@ class AbsentMembers:
         return iter(list(self._members.values()))
 
     def add(self, member: SavedMember) -> None:
-        """Put `member` first, and drop the members that no longer fit."""
+        """Put `member` first. Drop any other with its addresses, and those that no longer fit."""
         self.discard(member.node_id)
         # A machine that is reinstalled again and again must not push out all others.
         others = [other for other in self if other.addresses != member.addresses]

@@ -311,7 +311,8 @@ class PushPull:
         if not self._join_targets:
             self.mark_joined()
 
-    def _record_rejection(self, error: GossipcacheError) -> None:
+    def record_rejection(self, error: GossipcacheError) -> None:
+        """Keep `error` as the `rejection`, if it is a refusal by our cluster."""
         # Another cluster may have taken a member's address. It does not speak for ours.
         if isinstance(error, NotPermitted) and not isinstance(error, ClusterMismatch):
             self.rejection = error
@@ -319,7 +320,7 @@ class PushPull:
     def _record_join_failure(self, target: NodeId | Address, error: GossipcacheError) -> None:
         if self._core is None:
             return
-        self._record_rejection(error)
+        self.record_rejection(error)
         if isinstance(error, DuplicateNodeKey):
             address = target if isinstance(target, Address) else self._join_targets.get(target)
             if address is not None and error.refusal is not None:

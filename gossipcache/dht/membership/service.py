@@ -15,6 +15,7 @@ import trio
 from gossipcache.auth.trust import TrustStore
 from gossipcache.dht.membership.absent import (
     MAX_ABSENT_MEMBERS,
+    MAX_SAVED_LIVE_MEMBERS,
     REDIAL_PERIOD_INTERVALS,
     AbsentMembers,
 )
@@ -44,7 +45,6 @@ from gossipcache.errors import (
     GossipcacheError,
     IntegrityError,
     NodeUnreachable,
-    NotPermitted,
     NotReady,
     ProtocolError,
 )
@@ -96,8 +96,6 @@ _MAX_INCOMING_DATAGRAM_BYTES = 2048
 _RECEIVE_RETRY_DELAY_S = 0.01
 _LEAVE_POLL_INTERVAL_S = 0.02
 _MAX_CACHED_SENDER_KEYS = 1024
-_MAX_LIVE_LAST_SEEN = 8
-"""Live members are saved too, because they may be cut off while this node is stopped."""
 
 
 class DatagramTransport:
@@ -225,6 +223,7 @@ class MembershipService:
         self._cached_schedulers: list[NodeId] | None = None
         self._forgotten: set[NodeId] = set()
         self.absent = AbsentMembers()
+        self._signing_keys = trust.signing_keys
         self.revoked: dict[NodeId, Member] = {}
         """The members that this process has removed because they were revoked."""
         self.last_names: dict[NodeId, str] = {}
@@ -349,10 +348,12 @@ class MembershipService:
             known = (*self.revoked.values(), *others)
             self.revoked = {m.node_id: m for m in known if is_revoked(m.node_id)}
             self._apply_effects(self._core.reauthorize_members(trio.current_time()))
-            for member in self.absent:
-                if self._trust.is_distrusted(member.node_id):
-                    self.absent.discard(member.node_id)
-                    self._notify_changed()
+        if self._signing_keys != self._trust.signing_keys:
+            # Only a recovery takes trust away. It does so from all that it has not readmitted.
+            self._signing_keys = self._trust.signing_keys
+            trusted = [each for each in self.absent if self._trust.is_trusted(each.node_id)]
+            self.absent = AbsentMembers(trusted)
+            self._notify_changed()
 
     def apply_record(self, record: Signed) -> None:
         """Apply a member record that did not arrive by gossip. An invalid one is ignored."""
@@ -416,8 +417,8 @@ class MembershipService:
     def forget(self, nodes: Iterable[NodeId]) -> None:
         """Treat `nodes` as gone for good once they are not live, unless they return.
 
-        They stay in the member table until they are reaped, so that we still find them if a
-        partition heals meanwhile. Their addresses are not kept for longer.
+        They are not redialed. A dead one is still probed until it is reaped, so that we find it if
+        a partition heals meanwhile.
         """
         for node in nodes:
             self._forgotten.add(node)
@@ -582,11 +583,11 @@ class MembershipService:
         listed = tuple(member for member in saved if not self.is_forgotten(member.node_id))
         live = [member for member in listed if self.is_alive(member.node_id)]
         trusted = [member for member in live if self._is_worth_redialing(member.node_id)]
-        last_seen = (*trusted[:_MAX_LIVE_LAST_SEEN], *self.absent)
+        last_seen = (*trusted[:MAX_SAVED_LIVE_MEMBERS], *self.absent)
         return SavedMembers(listed, last_seen[:MAX_ABSENT_MEMBERS])
 
     def _is_worth_redialing(self, node_id: NodeId) -> bool:
-        """Return whether a member may come back as a scheduler, as one on standby may too."""
+        """Return whether a member is trusted, and so may be a scheduler when it is back."""
         if not self._trust.cluster.requires_admission or node_id == self._identity.node_id:
             return False
         return self._trust.is_trusted(node_id) and node_id not in self._forgotten
@@ -766,8 +767,7 @@ class MembershipService:
                 node, core.build_lease_request(), LeaseRenewalResponse, timeout_s
             )
         except GossipcacheError as error:
-            if isinstance(error, NotPermitted):
-                self._push_pull.rejection = error
+            self._push_pull.record_rejection(error)
             self._apply_effects(core.on_lease_failure(node, trio.current_time()))
         else:
             self._push_pull.rejection = None

@@ -105,7 +105,7 @@ class MemberSnapshot:
         if fields["version"] != _FORMAT_VERSION or fields["cluster"] != self._cluster_id.hex():
             return None
         listed = fields["members"]
-        last_seen = fields.get("last_seen", listed)  # An earlier build did not write it.
+        last_seen = fields.get("last_seen", [])  # An earlier build did not write it.
         return SavedMembers(
             listed=tuple(map(_parse_member, listed[:MAX_SAVED_MEMBERS])),
             last_seen=tuple(map(_parse_member, last_seen[:MAX_ABSENT_MEMBERS])),

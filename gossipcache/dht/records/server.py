@@ -509,7 +509,8 @@ class RecordServer:
                 missed = await self._reconfigurer.find_missed_writes()
                 has_caught_up = missed is not None
                 self._repair_queue |= dict.fromkeys(missed or ())
-            if self._reconfigurer.list_offline_members():  # A purge needs every replica.
+            # A purge needs every replica, so it does not become due while one is offline.
+            if self._reconfigurer.list_offline_members():
                 self._next_purge_at = trio.current_time() + PURGE_DELAY_S
             if self._reconfigurer.is_stable and has_caught_up:
                 await self._purge_old_records()

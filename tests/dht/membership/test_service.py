@@ -157,7 +157,6 @@ class Node:
     ) -> None:
         self.network.nodes[address(self.number)] = self
         self.network.board.connect(self.links)
-        # Without `last_seen`, the file of an earlier build is loaded like this.
         saved = SavedMembers(listed=last_members, last_seen=last_members)
         with self.scope:
             await self.service.run(

@@ -130,7 +130,7 @@ async def test_last_seen_members_are_saved_apart_from_listed_ones() -> None:
         fields = json.loads(file.read_at(0, file.size()))
     del fields["last_seen"]
     write_file_atomically(disk, PATH, json.dumps(fields).encode())
-    assert await make_snapshot(disk).load() == SavedMembers(saved.listed, last_seen=saved.listed)
+    assert await make_snapshot(disk).load() == SavedMembers(saved.listed)
 
 
 async def test_new_member_is_saved_promptly_when_list_was_just_written(
