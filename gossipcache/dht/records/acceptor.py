@@ -318,11 +318,8 @@ class Acceptor:
         if proposal.value:
             self._store_register(key, Register(ballot, ballot, proposal.version, proposal.value))
         else:
-            max_purged_version = max(self.state.max_purged_version, known.version)
-            self._update_state(
-                ballot_floor=max(self.state.ballot_floor, ballot),
-                max_purged_version=max_purged_version,
-            )
+            self._update_state(ballot_floor=max(self.state.ballot_floor, ballot))
+            self.observe_purge(known.version if proposal.forgotten is None else proposal.forgotten)
             self._delete_register(key)
         return RegisterResult(True, Register(ballot, ballot))
 
@@ -406,7 +403,7 @@ class Acceptor:
             self.wiped_members.add(other)
 
     def observe_purge(self, version: int) -> None:
-        """Note that another scheduler of this ring has purged a record at `version`."""
+        """Note that a scheduler of this ring has purged a record at `version`."""
         if version > self.state.max_purged_version:
             self._update_state(max_purged_version=version)
 

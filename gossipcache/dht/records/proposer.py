@@ -179,7 +179,7 @@ class Proposer:
                 results[key], chosen = error, register
             if changed is not None or committed is None or require_all:
                 # Commit even an unchanged value, or a later read could return an older one.
-                proposals[key] = Proposal(key, chosen.version, chosen.value)
+                proposals[key] = self._build_proposal(key, register, chosen)
         stored = await self._run_phase(
             ring,
             proposals,
@@ -191,6 +191,12 @@ class Proposer:
         return {
             key: result for key, result in results.items() if key in stored or key not in proposals
         }
+
+    def _build_proposal(self, key: TaskId, old: Register, new: Register) -> Proposal:
+        if new.value:
+            return Proposal(key, new.version, new.value)
+        forgotten = max(old.version, self.acceptor.state.max_purged_version)
+        return Proposal(key, new.version, new.value, forgotten)
 
     async def _read_replicas(
         self, keys: Iterable[TaskId], *, require_all: bool = False

@@ -111,11 +111,16 @@ class PaxosPrepareRequest(Message, frozen=True, kw_only=True, tag="prepare_regis
 
 
 class Proposal(CompactRecord, frozen=True):
-    """A proposed value for one register. An empty value purges an old tombstone."""
+    """A proposed value for one register. An empty value purges an old tombstone.
+
+    It also discards a newer write that did not reach a quorum. So `forgotten` says which version is
+    the highest that has really been purged. Without it, that is the replica's own version.
+    """
 
     key: RegisterKey
     version: Count
     value: EncodedRecord
+    forgotten: Count | None = None
 
 
 class PaxosAcceptRequest(Message, frozen=True, kw_only=True, tag="accept_registers"):

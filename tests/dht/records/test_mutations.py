@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 import trio
 from msgspec.structs import replace as replace_struct
 from trio.testing import MockClock
 
-from gossipcache.dht.records import server
+from gossipcache.dht.records import proposer, server
 from gossipcache.dht.records.acceptor import Acceptor
 from gossipcache.dht.records.mutations import MAX_CLOCK_SKEW_MS
 from gossipcache.errors import (
@@ -23,6 +24,7 @@ from gossipcache.errors import (
 )
 from gossipcache.model.ids import derive_task_id
 from gossipcache.protocol.manifest import renew_manifest
+from gossipcache.protocol.messages.paxos import Ballot, PaxosAcceptRequest, Proposal, Register
 from gossipcache.protocol.messages.records import (
     MAX_HISTORY_ENTRIES,
     MAX_TASKS_PER_MESSAGE,
@@ -334,6 +336,25 @@ async def test_purged_tombstone_does_not_allow_restore_through_scheduler_that_mi
         owned = [item for item in old if cluster.ring().replicas(item.task_id)[0] == absent.node_id]
 
         assert not await one.replay(owned[0])
+
+
+async def test_discarded_first_write_does_not_count_as_purge(autojump_clock: MockClock) -> None:
+    """Otherwise nothing that is written without a quorum in the next day could be replayed."""
+    async with open_cluster(3) as cluster:
+        one, _, slow = cluster.nodes
+        (signed,) = one.make_manifests(1)
+        acceptor = slow.server.acceptor
+        ballot = Ballot(acceptor.ring.epoch, acceptor.ring.number, 0, bytes(8))
+        proposal = Proposal(signed.task_id, signed.manifest.generation, b"record")
+        accept = PaxosAcceptRequest(ring=acceptor.ring, ballot=ballot, proposals=(proposal,))
+        acceptor.handle_request(accept, one.node_id)
+        # As if the other two had promised first, and so formed the quorum.
+        with mock.patch.object(proposer, "_find_committed", return_value=Register()):
+            await one.server._proposer.repair([signed.task_id])
+
+        assert signed.task_id not in acceptor.registers
+        assert await one.replay(signed)
+        assert acceptor.state.max_purged_version == 0
 
 
 @pytest.mark.slow
