@@ -178,6 +178,7 @@ class ConnectionManager:
         max_handshakes = min(MAX_PENDING_HANDSHAKES, env.max_connections // 2)
         self._pending_handshakes = HandshakeLimiter(max(1, max_handshakes))
         self._connections: dict[trio.CancelScope, NodeConnection] = {}
+        self._promotion_count = 0
         self._reverse_dial_events: dict[NodeId, trio.Event] = {}
         """For each pending reverse dial, an event that is set when the node connects."""
         self._reverse_channel_waiters: dict[
@@ -305,6 +306,7 @@ class ConnectionManager:
 
     def on_promoted(self) -> None:
         """Close all connections, because the other side still knows this node as a peer."""
+        self._promotion_count += 1
         self._close_stale_connections(lambda _connection: True)
 
     def on_local_address_lost(self, host: str) -> None:
@@ -328,7 +330,10 @@ class ConnectionManager:
                 scope.cancel()
 
     @contextmanager
-    def _track_connection(self, connection: NodeConnection) -> Iterator[None]:
+    def _track_connection(self, connection: NodeConnection, promotion_count: int) -> Iterator[None]:
+        """Track a connection whose handshake began after `promotion_count` promotions."""
+        if promotion_count != self._promotion_count:
+            raise NodeUnreachable("cannot use the connection: this node's roles have just changed")
         self._check_still_authorized(connection)  # it may have been revoked during the handshake
         if len(self._connections) >= self._env.max_connections:
             self._evict_connection()
@@ -509,11 +514,11 @@ class ConnectionManager:
         task_status: trio.TaskStatus[RpcConnection | WebSocketPieceChannel],
     ) -> None:
         """Dial `node`, or whoever is at `address` if that is None, and run the connection."""
-        started = False
+        started, promotion_count = False, self._promotion_count
 
         async def serve_connection(connection: NodeConnection) -> None:
             nonlocal started
-            with self._track_connection(connection):
+            with self._track_connection(connection, promotion_count):
                 started = True
                 if purpose != "control":
                     channel = WebSocketPieceChannel(connection)
@@ -678,6 +683,7 @@ class ConnectionManager:
             )
 
     async def _serve_inbound_connection(self, stream: ByteStream) -> None:
+        promotion_count = self._promotion_count
         with trio.CancelScope() as scope:
             handshake = PendingHandshake(stream.remote.host, scope.cancel)
             if self._pending_handshakes.add(handshake):
@@ -685,7 +691,7 @@ class ConnectionManager:
 
             async def serve_connection(connection: NodeConnection) -> None:
                 self._pending_handshakes.discard(handshake)
-                with self._track_connection(connection):
+                with self._track_connection(connection, promotion_count):
                     if connection.purpose == "control":
                         await self._serve_rpc(self._make_rpc_connection(connection))
                     elif connection.purpose == "upload":
