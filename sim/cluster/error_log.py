@@ -16,6 +16,7 @@ from sim.kernel.process import CURRENT_PROCESS
 LOGGER_NAME = "gossipcache"
 EXPECTED_ERRORS: tuple[tuple[str, str], ...] = (
     (r"OSError: \[Errno (5|30|28)\]", "failing, read-only or full disk"),
+    (r"OSError: \[Errno 116\]|PermissionError: \[Errno 13\]", "outage of a network volume"),
     (r"NoSpace", "full disk"),
     (r"DiskCrashed", "process killed during a disk operation"),
 )
@@ -61,7 +62,8 @@ def report_logged_errors(report: Callable[[str], None]) -> Iterator[None]:
 def is_disk_failure(error: BaseException) -> bool:
     """Return whether `error` consists only of exceptions that a failing disk can cause."""
     return all(
-        isinstance(leaf, OSError | NoSpace | trio.Cancelled) for leaf in leaf_exceptions(error)
+        isinstance(leaf, OSError | NoSpace | trio.Cancelled) or isinstance(leaf.__cause__, OSError)
+        for leaf in leaf_exceptions(error)
     )
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Literal
+
 from sim.faults.base import Fault
 
 
@@ -18,6 +20,20 @@ class ReadError(Fault, frozen=True, kw_only=True, tag="read-error"):
 
     node: str
     count: int = 1
+    for_s: float
+
+
+class DiskOutage(Fault, frozen=True, kw_only=True, tag="disk-outage"):
+    """A disk fails for `for_s` seconds, and then returns with all its data.
+
+    If only `reads` fail, metadata and writes still work, as they do from the kernel's caches.
+    """
+
+    node: str
+    failing: Literal["reads", "everything"] = "reads"
+    error: Literal["EIO", "ESTALE", "EACCES"] = "EIO"
+    after_reads: int = 0
+    """How many reads succeed first. A start takes no virtual time, so no timer can interrupt it."""
     for_s: float
 
 
@@ -96,6 +112,7 @@ class VanishedFile(Fault, frozen=True, kw_only=True, tag="vanished-file"):
 DiskFault = (
     DiskFull
     | ReadError
+    | DiskOutage
     | WriteError
     | SyncError
     | TornWrite

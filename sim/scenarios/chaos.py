@@ -29,7 +29,8 @@ COOLDOWN_S = 20.0
 SHORT_COOLDOWN_S = 6.0
 _FAULT_TYPES_PER_RUN = 8
 
-_DISK_FAULTS: tuple[type[Fault], ...] = get_args(DiskFault)
+# An outage has to meet a start, a scrub or a `verify`. `disk-outage` arranges that.
+_DISK_FAULTS = tuple(kind for kind in get_args(DiskFault) if kind in FAULT_GENERATORS)
 # Some attacks apply only when deletion is restricted to publishers. `malicious-member` covers them.
 _BYZANTINE_FAULTS = tuple(kind for kind in get_args(ByzantineFault) if kind in FAULT_GENERATORS)
 

@@ -92,7 +92,7 @@ class SimDisk(Volume):
 
     def open(self, path: PurePath, mode: OpenMode) -> SimFile:
         """Open a regular file without following a symlink in the last component."""
-        self.check_alive()
+        self.check_available()
         if mode != "create":
             self._count_vanished_access(path)
         directory, name = self._lookup_parent(path)
@@ -110,7 +110,7 @@ class SimDisk(Volume):
 
     def stat(self, path: PurePath) -> FileStat | None:
         """Return the metadata of `path` like lstat(2), or None if it does not exist."""
-        self.check_alive()
+        self.check_available()
         try:
             return self.stat_inode(self._lookup(path))
         except (FileNotFoundError, NotADirectoryError):
@@ -118,7 +118,7 @@ class SimDisk(Volume):
 
     def make_dirs(self, path: PurePath) -> None:
         """Create a directory and any missing parents, like `mkdir -p`."""
-        self.check_alive()
+        self.check_available()
         if path == path.parent:
             return
         try:
@@ -133,7 +133,7 @@ class SimDisk(Volume):
 
     def list_dir(self, path: PurePath) -> list[str]:
         """Return the sorted entry names of the directory at `path`."""
-        self.check_alive()
+        self.check_available()
         return sorted(self._lookup_dir(path).entries)
 
     def rename(self, old: PurePath, new: PurePath) -> None:
@@ -180,7 +180,7 @@ class SimDisk(Volume):
 
     def remove(self, path: PurePath) -> None:
         """Remove `path` recursively, if it exists."""
-        self.check_alive()
+        self.check_available()
         try:
             inode = self._lookup(path)
         except (FileNotFoundError, NotADirectoryError):
@@ -222,12 +222,12 @@ class SimDisk(Volume):
         return int(min(self.medium.capacity_bytes, *limits, math.inf))
 
     def _lookup(self, path: PurePath) -> Inode:
-        self.check_alive()
+        self.check_available()
         self._count_vanished_access(path)
         return paths.lookup(self.medium.root, path)
 
     def _lookup_parent(self, path: PurePath) -> tuple[DirInode, str]:
-        self.check_alive()
+        self.check_available()
         return paths.lookup_parent(self.medium.root, path)
 
     def _count_vanished_access(self, path: PurePath) -> None:
@@ -236,10 +236,10 @@ class SimDisk(Volume):
             self.record_hit("vanished")
 
     def _lookup_file(self, path: PurePath) -> FileInode:
-        self.check_alive()
+        self.check_available()
         self._count_vanished_access(path)
         return paths.lookup_file(self.medium.root, path)
 
     def _lookup_dir(self, path: PurePath) -> DirInode:
-        self.check_alive()
+        self.check_available()
         return paths.lookup_dir(self.medium.root, path)

@@ -11,8 +11,17 @@ from sim.storage import paths
 from sim.storage.inodes import Defect, DirInode, FileInode, Medium, find_files
 
 DEFAULT_CAPACITY_BYTES = 1 << 40
-_ERROR_FAULTS = {"read_error", "write_error", "sync_error", "no_space", "read_only", "vanished"}
-_DATA_LOSS_FAULTS = {"rot", "vanished", "diverted", "read_error", "sync_error"}
+_ERROR_FAULTS = {
+    "read_error",
+    "write_error",
+    "sync_error",
+    "no_space",
+    "read_only",
+    "vanished",
+    "outage",
+}
+_DATA_LOSS_FAULTS = {"rot", "vanished", "diverted", "read_error", "sync_error", "outage"}
+"""A node may withdraw what it cannot read. `disk-outage` checks that it comes back."""
 
 
 class DiskFaultState:

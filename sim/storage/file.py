@@ -97,6 +97,6 @@ class SimFile:
             self._volume.open_files -= 1
 
     def _check_open(self, *, write: bool = False) -> None:
-        self._volume.check_alive()
+        self._volume.check_available()
         if self._closed or (write and not self._writable):
             raise OSError(errno.EBADF, os.strerror(errno.EBADF), str(self.path))

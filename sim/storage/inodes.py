@@ -17,10 +17,12 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from pathlib import PurePath
+from typing import Literal
 
 SECTOR_BYTES = 512
 INITIAL_TIME_NS = 1_700_000_000 * 10**9
 
+OutageScope = Literal["reads", "everything"]
 WriteObserver = Callable[[str, int, int, bytes], None]
 """Called with (operation, inode number, offset, data) for each mutation."""
 
@@ -222,6 +224,9 @@ class Defect:
     sync_delay_s: float = 0.0
     """Extra latency added to each sync."""
     read_only: bool = False
+    outage: OutageScope | None = None
+    """The operations that fail with `code` for as long as the defect lasts."""
+    reads_before_outage: int = 0
     failing_operation: str = ""
     """The operation, such as "read" or "sync", whose next `count` calls fail with `code`.
 

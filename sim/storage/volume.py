@@ -19,6 +19,7 @@ from sim.storage.inodes import (
     FileInode,
     Inode,
     Medium,
+    OutageScope,
     SymlinkInode,
     count_used_bytes,
     discard_unsynced,
@@ -69,9 +70,24 @@ class Volume(DiskFaultState):
         if self._dead:
             raise DiskCrashed("the simulated process is dead")
 
+    def check_available(self) -> None:
+        """Raise `DiskCrashed` if the process is dead, or `OSError` if the whole disk is out."""
+        self.check_alive()
+        self._check_outage("everything")
+
+    def _check_outage(self, scope: OutageScope) -> None:
+        for defect in self.medium.defects:
+            if defect.outage == scope and not defect.reads_before_outage:
+                defect.hits += 1
+                self.record_hit("outage")
+                raise OSError(defect.code, os.strerror(defect.code))
+
     # Inode operations
 
     def read(self, inode: FileInode, offset: int, count: int) -> bytes:
+        self._check_outage("reads")
+        for defect in self.medium.defects:
+            defect.reads_before_outage = max(0, defect.reads_before_outage - 1)
         self._simulate_operation("read", count)
         if inode.is_corrupt(offset, count):
             self.record_hit("rot")

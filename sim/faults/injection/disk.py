@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 from functools import partial
 from pathlib import PurePath
 
 from sim.faults import (
     BitRot,
     DiskFull,
+    DiskOutage,
     LostWrite,
     MisdirectedWrite,
     ReadError,
@@ -60,6 +62,13 @@ async def _inject_read_error(injection: Injection, fault: ReadError) -> HitCount
     return _add_defect(
         injection, fault.node, fault.for_s, Defect(failing_operation="read", count=fault.count)
     )
+
+
+@fault_handler(DiskOutage)
+async def _inject_disk_outage(injection: Injection, fault: DiskOutage) -> HitCounter:
+    code = getattr(errno, fault.error)
+    defect = Defect(outage=fault.failing, code=code, reads_before_outage=fault.after_reads)
+    return _add_defect(injection, fault.node, fault.for_s, defect)
 
 
 @fault_handler(WriteError)

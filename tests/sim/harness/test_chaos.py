@@ -7,6 +7,7 @@ import msgspec
 from sim.faults import (
     FAULT_TYPES,
     AnyFault,
+    DiskOutage,
     ForgedDeletion,
     ForgedPolicy,
     MintedKeys,
@@ -18,10 +19,13 @@ from sim.runner.discovery import find_scenario
 
 STRICT_POLICY_FAULTS = {ForgedPolicy, ForgedDeletion, MintedKeys, RivalManifest}
 """These are meaningful only under a strict write policy. `malicious-member` covers them."""
+SCRIPTED_FAULTS = {DiskOutage}
+"""An outage has to meet a start, a scrub or a `verify`. `disk-outage` arranges that."""
 
 
 def test_every_fault_type_has_generator() -> None:
-    assert set(FAULT_GENERATORS) == set(FAULT_TYPES.values()) - STRICT_POLICY_FAULTS
+    exempt = STRICT_POLICY_FAULTS | SCRIPTED_FAULTS
+    assert set(FAULT_GENERATORS) == set(FAULT_TYPES.values()) - exempt
 
 
 def test_chaos_run_replays_from_its_schedule() -> None:
