@@ -73,6 +73,10 @@ class DiskFaultState:
                 content[offset] ^= 1
         inode.mark_corrupt(range(offset, offset + 1))
 
+    def add_bad_sector(self, path: PurePath, offset: int) -> None:
+        """Make every read of the byte at `offset` fail with EIO, until that byte is overwritten."""
+        paths.lookup_file(self.medium.root, path).bad_sectors.append(range(offset, offset + 1))
+
     def record_hit(self, kind: str, times: int = 1) -> None:
         """Record that a fault of `kind` took effect."""
         self.fault_hits[kind] = self.fault_hits.get(kind, 0) + times

@@ -63,6 +63,8 @@ class FileInode(Inode):
     link_count: int = 0
     corrupt_ranges: list[range] = field(default_factory=list)
     """Byte ranges that a fault has corrupted and that have not been overwritten since."""
+    bad_sectors: list[range] = field(default_factory=list)
+    """Byte ranges that cannot be read. As on a hard disk, a write remaps them."""
     holes: list[range] = field(default_factory=list)
     """Byte ranges deallocated by `punch`."""
 
@@ -73,6 +75,8 @@ class FileInode(Inode):
         change = PendingWrite(offset, data)
         _apply_pending_change(self.data, change)
         self.pending.append(change)
+        if self.bad_sectors:
+            self.bad_sectors = _subtract_range(self.bad_sectors, range(offset, offset + len(data)))
         if self.corrupt_ranges:
             self.corrupt_ranges = _subtract_range(
                 self.corrupt_ranges, range(offset, offset + len(data))
@@ -117,9 +121,10 @@ class FileInode(Inode):
 
     def is_corrupt(self, offset: int, count: int) -> bool:
         """Return whether the byte range overlaps a corrupt range."""
-        return any(
-            item.start < offset + count and offset < item.stop for item in self.corrupt_ranges
-        )
+        return _overlaps(self.corrupt_ranges, offset, count)
+
+    def has_bad_sector(self, offset: int, count: int) -> bool:
+        return _overlaps(self.bad_sectors, offset, count)
 
     def resize(self, size: int) -> None:
         """Truncate or zero-extend the file to `size` bytes."""
@@ -342,6 +347,10 @@ def _apply_pending_change(content: bytearray, change: PendingWrite | PendingResi
         del content[size:]
     else:
         content[change.offset : change.offset + len(change.data)] = change.data
+
+
+def _overlaps(ranges: list[range], offset: int, count: int) -> bool:
+    return any(item.start < offset + count and offset < item.stop for item in ranges)
 
 
 def _subtract_range(spans: list[range], removed: range) -> list[range]:

@@ -89,6 +89,9 @@ class Volume(DiskFaultState):
         for defect in self.medium.defects:
             defect.reads_before_outage = max(0, defect.reads_before_outage - 1)
         self._simulate_operation("read", count)
+        if inode.has_bad_sector(offset, count):
+            self.record_hit("read_error")
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
         if inode.is_corrupt(offset, count):
             self.record_hit("rot")
         with memoryview(inode.data) as view:  # Slicing the bytearray would copy the data twice.
