@@ -277,20 +277,6 @@ def test_node_serves_and_restarts_on_read_only_disk() -> None:
 
 
 @pytest.mark.slow
-def test_node_keeps_content_when_index_is_unreadable_at_startup() -> None:
-    async def test(world: SimCluster) -> None:
-        await world.import_content("n1", "report", SIZE)
-        await world.kill("n1")
-        world.machines["n1"].disk.fail_next("read", count=6)
-        await world.start("n1")
-        await trio.sleep(30.0)
-        assert [task.name for task in world.node("n1").list_tasks()] == ["report"]
-        await world.export("n2", "report")
-
-    run_in_cluster(test)
-
-
-@pytest.mark.slow
 def test_running_scheduler_recovers_from_journal_corruption() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "old", SIZE)

@@ -312,17 +312,16 @@ def failing_sync_dir(_path: PurePath) -> None:
     raise OSError("injected failure")
 
 
-def test_persistent_read_error_is_treated_as_corruption() -> None:
+def test_journal_stays_in_place_when_reads_fail() -> None:
     disk = make_durable_disk()
     log = Journal.open(disk, PATH)
     log.put(b"a", b"1")
     log.close()
-    disk.fail_next("read", count=1)
-    assert Journal.open(disk, PATH).get(b"a") == b"1", "a transient error should be retried"
-    disk.fail_next("read", count=journal_module.MAX_READ_ATTEMPTS)
-    with pytest.raises(IntegrityError, match="corrupt"):
-        Journal.open(disk, PATH)
-    assert len(Journal.open(disk, PATH)) == 0
+    disk.fail_next("read", count=5)
+    for _ in range(5):
+        with pytest.raises(OSError, match="Input/output"):
+            Journal.open(disk, PATH)
+    assert Journal.open(disk, PATH).get(b"a") == b"1"
 
 
 def test_journal_opens_on_read_only_disk_and_resumes_writing() -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import logging
+from functools import partial
 from pathlib import PurePath
 from typing import Any, Protocol, get_args
 
@@ -20,6 +21,7 @@ from gossipcache.model.ids import NODE_ID_BYTES, NodeId, parse_address
 from gossipcache.protocol.messages.membership import MemberState
 from gossipcache.system.env import Env
 from gossipcache.system.filesystem import write_file_atomically
+from gossipcache.system.state_files import read_state_file
 
 SNAPSHOT_FILE_NAME = "members.json"
 WRITE_DEBOUNCE_S = 0.2
@@ -55,12 +57,16 @@ class MemberSnapshot:
     async def load(self) -> SavedMembers:
         """Load the saved members.
 
-        The result is empty if the file is missing or corrupt, or belongs to another cluster.
+        The result is empty if the file is missing or corrupt, or belongs to another cluster. Raises
+        the errors of `read_state_file`.
         """
+        consequence = "pass `join` with the address of another member"
+        read = partial(read_state_file, self._env.disk, self._path, _MAX_FILE_BYTES, consequence)
+        data = await self._env.workers.run(read)
         try:
-            self._written = await self._env.workers.run(self._read)
+            self._written = SavedMembers() if data is None else self._parse(data)
             return self._written or SavedMembers()
-        except (OSError, ValueError, KeyError, TypeError, GossipcacheError) as error:
+        except (ValueError, KeyError, TypeError, GossipcacheError) as error:
             _log.warning("cannot read member snapshot %s: %s", self._path, error)
         return SavedMembers()
 
@@ -93,15 +99,8 @@ class MemberSnapshot:
                 if len(members.listed) >= MAX_SAVED_MEMBERS:
                     await trio.sleep(MIN_WRITE_INTERVAL_S)
 
-    def _read(self) -> SavedMembers | None:
-        disk = self._env.disk
-        if disk.stat(self._path) is None:
-            return SavedMembers()
-        file = disk.open(self._path, "read")
-        try:
-            fields = json.loads(file.read_at(0, _MAX_FILE_BYTES))
-        finally:
-            file.close()
+    def _parse(self, data: bytes) -> SavedMembers | None:
+        fields = json.loads(data)
         if fields["version"] != _FORMAT_VERSION or fields["cluster"] != self._cluster_id.hex():
             return None
         listed = fields["members"]

@@ -273,6 +273,11 @@ class RecordServer:
             self._proposer, self._view, on_transferred=self._unreported_changes.extend
         )
 
+    async def check_journal(self) -> None:
+        """Raise an error for the user if this is a scheduler, and its journal is unreadable."""
+        if self.is_active:
+            await self._env.workers.run(self._log.check_readable)
+
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Load the journal and serve records until cancelled.
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import random
 from collections.abc import Callable
 from contextlib import closing
@@ -11,7 +10,7 @@ from itertools import count
 
 import pytest
 
-from gossipcache.errors import IntegrityError, UnsupportedVersion
+from gossipcache.errors import GossipcacheError, IntegrityError, UnsupportedVersion
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.ids import TaskId
 from gossipcache.transfer.store.recovery import FORMAT_VERSION
@@ -392,11 +391,12 @@ def test_open_store_leaves_other_format_untouched(sim: SimHarness, version: int,
     assert sim.disk.operations == operations
 
 
-def test_open_store_tolerates_only_eio_when_reading_format(sim: SimHarness) -> None:
+def test_open_store_keeps_content_when_rebuild_cannot_read_sidecar(sim: SimHarness) -> None:
     import_file(sim)
-    sim.disk.fail_next("read", errno.EIO)
-    sim.reopen()
-    assert sim.content() == OLD
-    sim.disk.fail_next("read", errno.EACCES)
-    with pytest.raises(PermissionError):
+    sidecar = sim.content_path().with_suffix(".meta")
+    sim.disk.remove(sidecar.parent.with_name("index"))
+    sim.disk.add_bad_sector(sidecar, 0)
+    with pytest.raises(GossipcacheError) as caught:
         sim.reopen()
+    assert f"mv {sidecar} " in caught.value.hint
+    assert sim.disk.stat(sidecar.with_suffix("")) is not None
