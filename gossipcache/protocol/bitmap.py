@@ -65,6 +65,9 @@ class PieceSet(Collection[int]):
         """Return a copy with `pieces` removed."""
         return PieceSet(self.bits & ~indexes_to_bitmap(pieces, self.total), self.total)
 
+    def __sub__(self, other: PieceSet) -> PieceSet:
+        return PieceSet(self.bits & ~other.bits, self.total)
+
     def __contains__(self, index: object) -> bool:
         return isinstance(index, int) and index >= 0 and has_piece(self.bits, index)
 

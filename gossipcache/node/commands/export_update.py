@@ -54,7 +54,6 @@ from gossipcache.system.chunks import write_sparse
 from gossipcache.system.env import Env
 from gossipcache.system.filesystem import DiskFile, decode_path, list_parent_paths, list_top_names
 from gossipcache.transfer.download.dedup import LocalDedup
-from gossipcache.transfer.download.manager import DOWNLOAD_LINGER_S
 from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.rows import Reference, Segment
 from gossipcache.transfer.store.segments import derive_segment_key
@@ -214,15 +213,8 @@ class UpdateServer:
         info = reference.signed.manifest.blob
         if any(index >= info.piece_count for index in request.pieces):
             raise UsageError("invalid pieces: one is beyond the content")
-        async with self.fetcher.open_blob(
-            reference, Priority.CACHE, fetch_all=False, linger_s=DOWNLOAD_LINGER_S
-        ) as download:
-            if download is None:
-                return
-            await download.wait_started()
-            for position, index in enumerate(request.pieces):
-                read = partial(file.read_at, position * info.piece_size, info.piece_length(index))
-                await download.supply_piece(index, await self.env.workers.run(read))
+        positions = {index: position for position, index in enumerate(request.pieces)}
+        await self.fetcher.supply_pieces(reference, file, positions)
 
     async def reclaim_space(self, request: ReclaimRequest) -> None:
         """Evict for an output on the cache's disk. See `ReclaimRequest` for the errors."""

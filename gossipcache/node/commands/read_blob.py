@@ -11,7 +11,6 @@ import trio
 
 from gossipcache.errors import (
     Conflict,
-    IntegrityError,
     NodeUnreachable,
     NoSpace,
 )
@@ -74,11 +73,8 @@ class _StoredFile:
 
     def read_leaves(self, leaves: range) -> bytes:
         file, tree = self.open()
-        try:
+        with self._store.reader.record_failure(self._info.blob_id):
             return read_leaves(file, self._info, tree, leaves)
-        except IntegrityError:
-            self._store.reader.failed_blobs.add(self._info.blob_id)
-            raise
 
 
 @dataclass

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 
 import trio
@@ -210,9 +210,14 @@ class CopyConfirmer:
         def find_openable_blobs() -> set[BlobId]:
             found = set()
             for blob_id in filter(None, (find_copy(*task) for task in request.tasks)):
-                # Opening a blob reveals whether its files were removed or modified from outside.
-                with suppress(GossipcacheError, OSError), store.catalog.protect(blob_id):
-                    store.reader.open(blob_id).close()
+                # Opening a blob reveals whether its files were removed or modified from outside,
+                # and reading it whether its disk is out.
+                with (
+                    suppress(GossipcacheError, OSError),
+                    store.catalog.protect(blob_id),
+                    closing(store.reader.open(blob_id)) as file,
+                ):
+                    file.read_at(0, 1)
                     found.add(blob_id)
             return found
 
@@ -224,7 +229,7 @@ class CopyConfirmer:
             if blob_id in evicting:
                 return "evicting"
             blob = self.catalog.find_blob(blob_id)
-            is_reliable = blob is not None and blob.state == "complete" and not blob.is_borrowed
+            is_reliable = blob is not None and blob.is_reliable and not blob.is_borrowed
             return "confirmed" if is_reliable else "missing"
 
         openable = await self.env.workers.run(find_openable_blobs)

@@ -120,6 +120,8 @@ class AvailabilityResponse(Message, frozen=True, kw_only=True, tag="known_cause"
     """A node that has joined or restarted since `cluster forget` cannot know this by itself."""
     has_blob: bool = False
     """Whether the responder has all of the requested blob under this task."""
+    has_bad_sector: bool = False
+    """Whether the responder's disk works, but cannot read some pieces of the requested blob."""
 
 
 MAX_LISTED_CONFLICTS = 10

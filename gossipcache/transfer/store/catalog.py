@@ -59,6 +59,7 @@ class Catalog:
     Attributes:
         incomplete_blobs: The blobs in any state but "complete".
         unsynced_blobs: Written blobs whose files must be replaced; see `sync_download`.
+        unreadable_blobs: The blobs that have a piece on a bad sector.
         large_blobs: The blobs with more than one leaf.
         linkable_blobs: The blobs that have segments or a link.
         exported_blobs: Those that hold the files of an output; see `LinkMeter`.
@@ -74,6 +75,7 @@ class Catalog:
         self._task_count = 0
         self._incomplete_blobs: dict[BlobId, None] = {}
         self._unsynced_blobs: dict[BlobId, None] = {}
+        self._unreadable_blobs: dict[BlobId, None] = {}
         self._large_blobs: dict[BlobId, None] = {}
         self._large_tasks: dict[str, dict[TaskId, None]] = {}
         """The tasks that refer to one of `large_blobs`, by cid."""
@@ -95,6 +97,7 @@ class Catalog:
         """Changes that the journal could not take."""
         self.incomplete_blobs: Final = self._incomplete_blobs.keys()
         self.unsynced_blobs: Final = self._unsynced_blobs.keys()
+        self.unreadable_blobs: Final = self._unreadable_blobs.keys()
         self.large_blobs: Final = self._large_blobs.keys()
         self.linkable_blobs: Final = self._linkable_blobs.keys()
         self.exported_blobs: Collection[BlobId] = ()
@@ -472,6 +475,7 @@ class WritableCatalog(Catalog):
         self._replace_segments(blob_id, old.segments if old else (), new.segments if new else ())
         self.borrowed.track(blob_id, old, new)
         _set_member(self._incomplete_blobs, blob_id, new is not None and new.state != "complete")
+        _set_member(self._unreadable_blobs, blob_id, bool(new and new.unreadable))
         _set_member(self._large_blobs, blob_id, new is not None and new.info.leaf_count > 1)
         _set_member(self._linkable_blobs, blob_id, bool(new and (new.link or new.segments)))
         _set_member(self._unreferenced, blob_id, new is not None and not is_referenced)

@@ -15,7 +15,13 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from gossipcache.errors import EntryNotFound, GossipcacheError, IntegrityError, NoSpace
+from gossipcache.errors import (
+    EntryNotFound,
+    GossipcacheError,
+    IntegrityError,
+    NoSpace,
+    from_os_error,
+)
 from gossipcache.model.ids import BlobId
 from gossipcache.protocol.blob import BlobInfo
 from gossipcache.system.filesystem import Disk, DiskFile
@@ -255,7 +261,9 @@ class Committer:
                 self.reader.open_complete(blob_id).close()
         except (NoSpace, EntryNotFound) as error:
             return error
-        except (IntegrityError, OSError) as error:
+        except OSError as error:
+            return from_os_error(error)
+        except IntegrityError as error:
             return EntryNotFound(f"cannot copy a file that was imported as a link: {error}")
         return None
 

@@ -214,11 +214,11 @@ class ContentFiles:
         stat = self._disk.stat(path)
         if stat is None or stat.kind != "link":
             return
-        with suppress(OSError):
-            if is_needed:
-                self._detached[number] = self._disk.open(
-                    PurePath(self._disk.read_symlink(path)), "read"
-                )
+        if is_needed:
+            output = PurePath(self._disk.read_symlink(path))
+            # The user may have done anything to the output. It stays, and was only a download.
+            with suppress(OSError):
+                self._detached[number] = self._disk.open(output, "read")
                 return
         with suppress(OSError):
             self._disk.remove(path)
@@ -237,6 +237,13 @@ class ContentFiles:
             is_cloned = self._disk.clone(file, path)
         self._disk.remove(path)
         return is_cloned
+
+    def check_disk(self) -> None:
+        """Raise `OSError` if the disk cannot even read `format.json`, as in an outage."""
+        path = self.directory.parent / "format.json"
+        with suppress(FileNotFoundError), closing(self._disk.open(path, "read")) as file:
+            file.drop_cache(file.size())
+            file.read_at(0, 1)
 
     def open_number(self, number: int, mode: OpenMode) -> DiskFile:
         with self._lock:

@@ -141,6 +141,11 @@ class Blob(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     segments: tuple[Segment, ...] = ()
     unreserved_bytes: int = 0
     """The part of `disk_bytes` and `segments` that is not charged, because nobody has read it."""
+    unreadable: bytes = b""
+    """The bitmap of the pieces that are on a bad sector.
+
+    The disk may recover, so they still count as present, and this node's readers still try them.
+    """
 
     @classmethod
     def create(cls, info: BlobInfo, location: Location, disk_bytes: int, now_s: float) -> Blob:
@@ -185,7 +190,7 @@ class Blob(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
 
     @property
     def is_complete(self) -> bool:
-        """Whether every piece is readable, though not necessarily durable."""
+        """Whether every piece is present, though not necessarily durable."""
         return self.state in ("written", "complete")
 
     @property
@@ -194,8 +199,22 @@ class Blob(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
 
     @property
     def have(self) -> PieceSet:
-        """The readable pieces."""
+        """The pieces that are present."""
         return PieceSet.full(self.info.piece_count) if self.is_complete else self.durable
+
+    @property
+    def unreadable_pieces(self) -> PieceSet:
+        return PieceSet.from_bytes(self.unreadable, self.info.piece_count)
+
+    @property
+    def servable(self) -> PieceSet:
+        """The pieces that other nodes are offered."""
+        return self.have - self.unreadable_pieces
+
+    @property
+    def is_reliable(self) -> bool:
+        """Whether every piece is durable, and none is known to be unreadable."""
+        return self.state == "complete" and not self.unreadable
 
     @property
     def claimed(self) -> PieceSet:

@@ -58,21 +58,6 @@ def test_background_scrub_repairs_corruption(
 
 
 @pytest.mark.slow
-def test_verify_refetches_unreadable_task_and_continues() -> None:
-    async def test(world: SimCluster) -> None:
-        for cid in ("report", "table"):
-            await world.import_content("n0", cid, SIZE)
-            await world.export("n1", cid)
-        world.machines["n1"].disk.fail_next("read", count=2)  # The digests, then the content.
-        found = await world.run_on_node("n1", lambda node: node.verify(None))
-        (bad,) = found.rotten
-        assert (found.checked, bad.repaired) == (2, True)
-        assert (await world.run_on_node("n1", lambda node: node.verify(None))).rotten == ()
-
-    run_in_cluster(test)
-
-
-@pytest.mark.slow
 def test_verify_ignores_missing_pieces_of_partial_download() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", 8 * SIZE)
@@ -92,7 +77,7 @@ def test_verify_reports_unrepairable_task_and_continues() -> None:
     async def test(world: SimCluster) -> None:
         for cid in ("report", "table"):
             await world.import_content("n0", cid, SIZE)
-        world.machines["n0"].disk.fail_next("read", count=2)
+        flip_bit(world, "n0", "report", 5)
         found = await world.run_on_node("n0", lambda node: node.verify(None))
         assert (found.checked, [bad.repaired for bad in found.rotten]) == (2, [False])
 

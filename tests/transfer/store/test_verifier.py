@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import errno
+import os
 
 import pytest
 
@@ -41,14 +42,14 @@ def test_verify_keeps_only_durable_pieces_when_written_blob_is_corrupt(sim: SimH
     assert list(sim.blob().have) == [1]
 
 
-def test_verify_drops_pieces_only_when_read_error_is_eio(sim: SimHarness) -> None:
+@pytest.mark.parametrize("code", [errno.EIO, errno.ESTALE, errno.EACCES])
+def test_verify_changes_nothing_when_disk_is_out(sim: SimHarness, code: int) -> None:
     sim.import_bytes(NEW)
-    sim.disk.fail_next("read", errno.ENOMEM, count=2)
-    with pytest.raises(OSError, match="memory"):
+    before = sim.blob()
+    sim.disk.fail_next("read", code, count=100)
+    with pytest.raises(OSError, match=os.strerror(code)):
         sim.store.verifier.verify(BLOB)
-    assert sim.blob().is_complete
-    sim.disk.fail_next("read", errno.EIO, count=2)
-    assert sim.store.verifier.verify(BLOB) == (0, 1, 2)
+    assert sim.blob() == before
 
 
 def test_verify_digest_remembers_only_true_claims(sim: SimHarness) -> None:
