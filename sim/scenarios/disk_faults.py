@@ -5,14 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from dataclasses import replace
+from functools import partial
 from operator import methodcaller
 from pathlib import PurePath
 
 import trio
 
-from gossipcache.errors import IntegrityError, NoSpace
+from gossipcache.errors import GossipcacheError, IntegrityError, NoSpace
 from gossipcache.model.config import StoreConfig, TransferConfig
 from gossipcache.requests import ExportRequest, TaskQuery
+from gossipcache.system.concurrency import result_or_error
 from gossipcache.system.journal import RESERVE_BYTES
 from gossipcache.transfer.download.writer import DETACHED_COPY_DELAY_S
 from gossipcache.transfer.store.download_finish import MIN_DETACHED_LEAVES
@@ -34,6 +36,8 @@ from sim.storage.disk import SimDisk
 
 CID = "weights.bin"
 FILE_BYTES = 48 * PIECE_BYTES + 3
+BAD_SECTOR_ERROR_LIMIT_S = 22.0
+"""Half of the time for which a download waits for a holder that may recover."""
 
 
 @scenario("bit-rot")
@@ -72,6 +76,35 @@ async def rotten_only_copy(ctx: ScenarioContext) -> None:
     if entry.pieces_present != entry.pieces - 1:
         cluster.report_violation(f"{entry.pieces_present} of {entry.pieces} pieces were kept")
     await cluster.delete("n0", CID)
+
+
+@scenario("bad-sector", nodes=3)
+async def bad_sector(ctx: ScenarioContext) -> None:
+    """Put a bad sector into two copies; one must be repaired, and the sole one must keep serving.
+
+    A reader of the bad sector must get an error within seconds, and not one of corruption.
+    """
+    cluster, holder = ctx.cluster, ctx.cluster.streams.get("scenario").choice(("n0", "n1"))
+    await cluster.start_cluster(ctx.nodes)
+    await cluster.import_content("n0", CID, FILE_BYTES)
+    await cluster.export("n1", CID, sync=True)
+    offset = cluster.streams.get("scenario").randrange(FILE_BYTES // 2, FILE_BYTES)
+    machine = cluster.machines[holder]
+    machine.disk.add_bad_sector(_find_data_file(machine, FILE_BYTES), offset)
+    await cluster.export(holder, CID, sync=True)
+    await cluster.delete("n1" if holder == "n0" else "n0", CID, local=True, force=True)
+    machine.disk.add_bad_sector(_find_data_file(machine, FILE_BYTES), offset)
+    for reader in ("n2", holder):
+        started_at = trio.current_time()
+        outcome = await result_or_error(partial(cluster.export, reader, CID))
+        if not isinstance(outcome, GossipcacheError) or isinstance(outcome, IntegrityError):
+            cluster.report_violation(f"the export of a bad sector on {reader} gave {outcome}")
+        if trio.current_time() - started_at > BAD_SECTOR_ERROR_LIMIT_S:
+            cluster.report_violation(f"{reader} waited too long for the error")
+    await cluster.delete("n2", CID, local=True, force=True)
+    for reader in ("n2", holder):
+        await cluster.read_ranges(reader, CID, [(0.0, 100), (0.25, 100)], timeout_s=5.0)
+    await cluster.delete(holder, CID)
 
 
 @scenario("disk-full")
