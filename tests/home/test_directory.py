@@ -426,3 +426,12 @@ def test_credentials_round_trip_with_max_revocations(home: Home) -> None:
     full = credentials._replace(signing_keys=encode(new.transitional_keys), code=bytes(8))
     home.write_credentials(full)
     assert home.read_credentials() == full
+
+
+def test_file_lock_fails_when_read_only_disk_cannot_create_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A lock on the directory would not refer to the file, so its callers would try for ever."""
+    refuse_to_create_files(monkeypatch, errno.EROFS)
+    with pytest.raises(OSError, match=rf"Errno {errno.EROFS}"):
+        FileLock(tmp_path / "lock")

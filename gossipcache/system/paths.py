@@ -1,0 +1,51 @@
+"""Ask what is at a path, without taking an error for an answer.
+
+The functions of `os.path` take every `OSError` for a missing file, and since Python 3.14 so do
+those of `pathlib`. These raise it, unless it says that the path leads nowhere.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from pathlib import Path, PurePath
+
+ABSENT_ERRNOS = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
+"""A loop of symlinks is one way for a symlink to dangle."""
+
+
+def find_status(
+    path: PurePath | str | bytes, *, follow_symlinks: bool = True
+) -> os.stat_result | None:
+    try:
+        return os.stat(path, follow_symlinks=follow_symlinks)
+    except OSError as error:
+        if error.errno not in ABSENT_ERRNOS:
+            raise
+        return None
+
+
+def is_present(path: PurePath | str | bytes, *, follow_symlinks: bool = True) -> bool:
+    return find_status(path, follow_symlinks=follow_symlinks) is not None
+
+
+def is_dir(path: PurePath | str | bytes) -> bool:
+    status = find_status(path)
+    return status is not None and stat.S_ISDIR(status.st_mode)
+
+
+def resolve_symlinks(path: PurePath) -> Path:
+    """Return the real path of a file, which need not exist."""
+    return Path(os.path.realpath(path, strict=is_present(path)))
+
+
+def read_if_present(path: Path) -> bytes:
+    """Return the content of a file, which is empty if the file is missing."""
+    try:
+        return path.read_bytes()
+    except (FileNotFoundError, NotADirectoryError):
+        return b""
+    except OSError as error:
+        error.filename = str(path)  # A failed read(2) has none.
+        raise
