@@ -102,6 +102,12 @@ def find_checkout_root(home: Home) -> Path:
 
     With an explicit home it is inside that home, so that checkouts can be hard links to the store.
     """
+    *preferred, fallback = list_checkout_roots(home)
+    return next((root for root in preferred if can_create_directory(str(root))), fallback)
+
+
+def list_checkout_roots(home: Home) -> list[Path]:
+    """Return the directories among which `find_checkout_root` chooses, best first."""
     # Hosts must not share checkouts, because each node prunes them according to its own store.
     # A symlink leads to another disk, which the user has chosen for its space.
     if home.is_default and not home.is_per_host and not os.path.islink(home.path):
@@ -109,6 +115,5 @@ def find_checkout_root(home: Home) -> Path:
 
         with suppress(RuntimeError):  # There is neither $HOME nor a passwd entry.
             directory = platformdirs.user_cache_dir("gossipcache", appauthor=False)
-            if can_create_directory(directory):
-                return Path(directory)
-    return home.checkouts_path
+            return [Path(directory), home.checkouts_path]
+    return [home.checkouts_path]

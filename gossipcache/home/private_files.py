@@ -59,8 +59,8 @@ def open_private_file(path: Path, flags: int) -> int:
     return descriptor
 
 
-def write_private_file(path: Path, data: bytes) -> None:
-    """Write a file atomically and durably, with mode 0600."""
+def write_private_file(path: Path, data: bytes, *, sync: bool = True) -> None:
+    """Write a file atomically, with mode 0600. With `sync`, it is durable too."""
     # The name is random because thread ids repeat across the hosts that share a directory.
     staged = path.with_name(f".{path.name}.{os.urandom(4).hex()}")
     descriptor = os.open(staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, 0o600)
@@ -70,12 +70,15 @@ def write_private_file(path: Path, data: bytes) -> None:
                 os.fchmod(descriptor, 0o600)
             file.write(data)
             file.flush()
-            os.fsync(descriptor)
+            if sync:
+                os.fsync(descriptor)
         os.replace(staged, path)
     except OSError as error:
         staged.unlink(missing_ok=True)
         error.filename = error.filename or str(path)
         raise
+    if not sync:
+        return
     with suppress(OSError):  # Not every directory can be opened or synced.
         directory = os.open(path.parent, os.O_RDONLY | os.O_CLOEXEC)
         try:

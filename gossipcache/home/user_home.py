@@ -14,6 +14,7 @@ from pathlib import Path, PurePath
 
 from gossipcache.errors import UsageError
 from gossipcache.home.host import locate_in_file_system
+from gossipcache.system.paths import is_present
 
 
 def check_spares_user_home(output: PurePath, hint: str) -> None:
@@ -32,10 +33,16 @@ def contains_user_home(directory: PurePath) -> bool:
         for spelling in (home, Path(os.path.realpath(home)), locate_in_file_system(home)):
             # From a directory above the home, some tail of its path leads down to it.
             for start in range(1, len(spelling.parts) + 1):
-                with suppress(OSError):
-                    if resolved.joinpath(*spelling.parts[start:]).samefile(home):
-                        return True
+                if _is_home(resolved.joinpath(*spelling.parts[start:]), home):
+                    return True
     return False
+
+
+def _is_home(path: Path, home: Path) -> bool:
+    try:
+        return is_present(path) and is_present(home) and path.samefile(home)
+    except PermissionError:  # `$HOME` may be that of another user, and must not stop every delete.
+        return path == Path(os.path.realpath(home))
 
 
 def _iter_user_homes() -> Iterator[Path]:

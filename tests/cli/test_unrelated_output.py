@@ -19,7 +19,7 @@ import pytest
 
 from gossipcache.client.export.command import build_export_request
 from gossipcache.client.export.output_cache import OutputStatCache
-from gossipcache.errors import Conflict, PartialFailure, UsageError
+from gossipcache.errors import Conflict, GossipcacheError, NotPermitted, PartialFailure, UsageError
 from gossipcache.files.dir_handles import DirectoryMoved, DirHandleCache
 from gossipcache.files.reserved_names import staging_dir_name
 from gossipcache.files.stat_cache import CLOCK_TICK_NS
@@ -27,6 +27,7 @@ from gossipcache.files.stat_cache_files import StatCacheFile
 from gossipcache.requests import TaskQuery
 from tests.cli.conftest import RunCli
 from tests.embedded import EmbeddedDaemon
+from tests.fakes.outages import fail_calls
 
 COMMON_NAMES = (".git", "README.md", "LICENSE")
 
@@ -354,3 +355,80 @@ def test_export_that_fails_to_delete_vouches_only_if_it_advises_a_second_run(
         assert run(*command).code == PartialFailure.exit_code
     publish(daemon, "config.json")
     assert run(*command).code == code
+
+
+def fill_home(monkeypatch: pytest.MonkeyPatch) -> None:
+    write = Mock(side_effect=OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)))
+    monkeypatch.setattr("gossipcache.files.stat_cache_files.write_private_file", write)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("code", [errno.EIO, errno.EACCES])
+@pytest.mark.parametrize("name", ["", "thesis"])
+def test_delete_stops_when_guard_cannot_list_a_directory(
+    daemon: EmbeddedDaemon, data: Path, name: str, code: int
+) -> None:
+    fill(data, "config.json", "thesis/chapter")
+    with fail_calls("listdir", data / name, code), pytest.raises(GossipcacheError) as caught:
+        daemon.cache.export("model", data, delete=True)
+    assert os.strerror(code) in caught.value.message
+    assert set(os.listdir(data)) == {"config.json", "thesis"}
+
+
+def test_delete_leaves_directory_alone_when_its_mode_keeps_us_out(
+    daemon: EmbeddedDaemon, data: Path
+) -> None:
+    closed = fill(data, "config.json", "lost+found/") / "lost+found"
+    closed.chmod(0o300)
+    with fail_calls("listdir", closed, errno.EACCES), pytest.raises(PartialFailure):
+        daemon.cache.export("model", data, delete=True)
+    closed.chmod(0o700)
+    assert (data / "sub/weights").exists()
+
+
+def test_file_stays_protected_when_first_export_may_not_list_the_output(
+    daemon: EmbeddedDaemon, data: Path
+) -> None:
+    with fail_calls("listdir", data, errno.EACCES):
+        daemon.cache.export("model", data)
+    with pytest.raises(UsageError):
+        daemon.cache.export("model", data, delete=True)
+    (data / "notes").unlink()
+    daemon.cache.export("model", data, delete=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("names", "code"), [(["notes"], 1), (["logs/today"], 0), (["notes", "config.json"], 0), ([], 0)]
+)
+def test_export_with_full_home_is_refused_only_when_a_file_needs_the_record(
+    run: RunCli, data: Path, monkeypatch: pytest.MonkeyPatch, names: list[str], code: int
+) -> None:
+    fill(data, *names)
+    fill_home(monkeypatch)
+    assert run("export", "model", str(data)).code == code
+    assert (data / "sub").exists() == (code == 0)
+
+
+def test_export_with_full_home_does_not_revive_record_of_a_reused_directory(
+    run: RunCli, data: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert run("export", "model", str(fill(data))).code == 0
+    fill(data, "thesis/chapter")
+    fill_home(monkeypatch)
+    assert run("export", "model", str(data)).code == GossipcacheError.exit_code
+    assert os.listdir(data) == ["thesis"]
+
+
+def test_unreadable_record_stops_delete_and_is_not_replaced(
+    daemon: EmbeddedDaemon, data: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    daemon.cache.export("model", data)
+    with monkeypatch.context() as patch:
+        read = Mock(side_effect=OSError(errno.EACCES, os.strerror(errno.EACCES)))
+        patch.setattr("gossipcache.files.stat_cache_files.read_if_present", read)
+        with pytest.raises(NotPermitted):
+            daemon.cache.export("model", data, delete=True)
+        daemon.cache.export("model", data)
+    with pytest.raises(UsageError):
+        daemon.cache.export("model", data, delete=True)

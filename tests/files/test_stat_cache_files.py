@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -48,3 +50,21 @@ def test_save_removes_unused_caches(home: Home) -> None:
     StatCacheFile(home, "import", "/new").save(CACHE)
     assert not old.exists()
     assert len(list_cache_files(home)) == 1
+
+
+def test_old_cache_stays_when_save_fails(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    file, error = StatCacheFile(home, "import", "/model"), OSError(errno.EIO, "failed")
+    file.save(CACHE)
+    monkeypatch.setattr(os, "replace", Mock(side_effect=error))
+    assert file.save(StatCache()) is error
+    assert file.load() == CACHE
+
+
+def test_record_keeps_foreign_paths_when_cache_directory_becomes_read_only(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    home = Home(tmp_path / "home", is_default=True)
+    StatCacheFile(home, "export", "/model").save(StatCache(foreign_paths=(b"notes",)))
+    monkeypatch.setattr(os, "access", lambda *_: False)
+    assert StatCacheFile(home, "export", "/model").load_record().foreign_paths == (b"notes",)
