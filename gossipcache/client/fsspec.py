@@ -39,6 +39,7 @@ from gossipcache.errors import (
 from gossipcache.model.ids import list_parent_names, normalize_cid
 from gossipcache.model.results import ClusterEntry, ImportResult, StatResult
 from gossipcache.requests import ResolveRequest, TaskQuery
+from gossipcache.system.paths import is_dir
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -185,7 +186,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
     ) -> None:
         """Import the local file `lpath` as `rpath`. See `pipe_file` for `mode`."""
         _refuse_tag(options)
-        if os.path.isdir(lpath):
+        if is_dir(lpath):
             return  # fsspec calls us again for each file in it.
         open_mode, size = _to_open_mode(mode), os.path.getsize(lpath)
         callback.set_size(size)
@@ -227,7 +228,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
     ) -> None:
         """Download the files that `rpath` matches to `lpath`."""
         lpath = lpath if isinstance(lpath, list) else make_path_posix(stringify_path(lpath))
-        sources, targets = self._pair_paths(rpath, lpath, recursive, maxdepth, os.path.isdir)
+        sources, targets = self._pair_paths(rpath, lpath, recursive, maxdepth, is_dir)
         if isinstance(lpath, str):
             root = os.path.abspath(lpath)
             for source, target in zip(sources, targets, strict=True):

@@ -320,11 +320,12 @@ class OutputComparison:
         return found.mode & 0o700 if directory.is_owned_by_user() else None
 
     def stat_current(self, parts: PathParts) -> FileStat | None:
-        """Return the metadata of whatever is now at `parts`, or None if we cannot tell.
+        """Return the metadata of whatever is now at `parts`, or None if it is out of reach.
 
         A symlink is followed only if it was kept in place of a file.
         """
-        with suppress(OSError, Conflict, UsageError):
+        # The umask may have closed a directory that we have just written.
+        with suppress(FileNotFoundError, NotADirectoryError, PermissionError, Conflict, UsageError):
             if parts in self._link_targets and parts in self._unchanged:
                 return resolve_and_stat(self._disk, self._dirs.locate(parts))[1]
             return self._dirs.stat(parts)

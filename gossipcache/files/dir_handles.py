@@ -111,7 +111,9 @@ class DirHandleCache:
         except OSError as error:
             if error.errno == errno.ESTALE:  # FUSE and NFS say so of a directory that was removed.
                 raise _make_moved_error(path) from error
-            return  # The path may be too long, which is no obstacle to a handle.
+            if error.errno == errno.ENAMETOOLONG:  # That is no obstacle to a handle.
+                return
+            raise
         if found is None or ours is None or found.file_id != ours.file_id:
             raise _make_moved_error(path)
 

@@ -7,6 +7,7 @@ import stat
 from contextlib import suppress
 
 from gossipcache.errors import Conflict, NotPermitted, UsageError
+from gossipcache.system.paths import is_dir, is_present
 
 _MAX_SYMLINK_DEPTH = 40
 
@@ -60,25 +61,25 @@ def resolve_fd_path(path: str) -> int | None:
 
 def has_files(path: str) -> bool:
     """Return whether `path` exists, and is not an empty directory."""
-    if not os.path.isdir(path):
-        return os.path.lexists(path)
+    if not is_dir(path):
+        return is_present(path, follow_symlinks=False)
     with suppress(PermissionError), os.scandir(path) as entries:
         return any(True for _ in entries)
-    return False
+    return True  # What we may not list is not empty.
 
 
 def check_destination(path: str, *, overwrite: bool) -> None:
     """Check that `path` is a usable destination, so that errors surface before the download."""
-    directory = path if os.path.isdir(path) else os.path.dirname(path)
-    if not os.path.isdir(directory):
-        if os.path.lexists(directory):
+    directory = path if is_dir(path) else os.path.dirname(path)
+    if not is_dir(directory):
+        if is_present(directory, follow_symlinks=False):
             raise UsageError(
                 f"cannot write to {directory}: not a directory", "choose a different output path"
             )
         raise UsageError(
             f"cannot write to {directory}: the directory does not exist", "create it first"
         )
-    if directory != path and os.path.lexists(path) and not overwrite:
+    if directory != path and is_present(path, follow_symlinks=False) and not overwrite:
         raise Conflict(
             f"{path} already exists",
             "add `overwrite=True` to replace it, or choose a different path",

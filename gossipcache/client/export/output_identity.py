@@ -15,6 +15,7 @@ from gossipcache.files.reserved_names import is_reserved_name
 from gossipcache.files.stat_cache import is_replaced
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.filesystem import FileStat
+from gossipcache.system.paths import ABSENT_ERRNOS, is_dir
 
 
 class OutputReplaced(DirectoryMoved):
@@ -46,14 +47,15 @@ class OutputIdentity:
         try:
             # While a directory is open, its inode number is neither reused nor changed.
             self._directory_fd = os.open(self._path, os.O_PATH | os.O_DIRECTORY)
-        except OSError:
+        except OSError as error:
+            if error.errno not in ABSENT_ERRNOS:
+                raise
             # An open file would keep the space that `remove_first` has to free.
-            with suppress(OSError):
-                self._file_stat = OsDisk().stat(self._path)
+            self._file_stat = OsDisk().stat(self._path)
 
     def check(self) -> None:
         """Raise `OutputReplaced` unless the path is missing, empty, or the recorded output."""
-        is_other = self._is_other_directory if os.path.isdir(self._path) else self._is_other_file
+        is_other = self._is_other_directory if is_dir(self._path) else self._is_other_file
         with suppress(FileNotFoundError, NotADirectoryError):
             if is_other():
                 raise make_replaced_error(self._path)

@@ -47,6 +47,7 @@ from gossipcache.requests import (
     FetchRequest,
 )
 from gossipcache.system.disk import OsDisk
+from gossipcache.system.paths import is_dir
 from gossipcache.system.thread_call import ThreadCall
 
 if TYPE_CHECKING:
@@ -79,7 +80,7 @@ def fetch_and_write(
         fetch = describe_disk(fetch, path)
     started = time.monotonic()
     # Import these modules while we wait for the node.
-    with closing(ThreadCall(partial(_import_writers, is_directory=os.path.isdir(path)))):
+    with closing(ThreadCall(partial(_import_writers, is_directory=is_dir(path)))):
         unverified = replace(fetch, defer_verification=True)
         outcome = _fetch_and_write_once(client, request, unverified, on_progress, check_output)
     if isinstance(outcome, CorruptCopy):
@@ -114,7 +115,7 @@ def build_fetch_request(request: ExportRequest, output_device: int | None) -> Fe
 
 def describe_disk(fetch: FetchRequest, path: str) -> FetchRequest:
     """Let the node check that the output at `path` fits, and link it if a copy would not."""
-    directory = path if os.path.isdir(path) else os.path.dirname(path)
+    directory = path if is_dir(path) else os.path.dirname(path)
     space = os.statvfs(directory)
     if not space.f_blocks:  # Some FUSE file systems report no size.
         return fetch
@@ -137,7 +138,7 @@ def _measure_existing_bytes(path: PurePath) -> int:
 
 def find_plain_device(path: str) -> int | None:
     """Return the device of a destination, unless new files inherit a group, an ACL or a label."""
-    directory = path if os.path.isdir(path) else os.path.dirname(path)
+    directory = path if is_dir(path) else os.path.dirname(path)
     with suppress(OSError):
         status = os.stat(directory)
         if not (status.st_mode & stat.S_ISGID or os.listxattr(directory)):
