@@ -18,6 +18,7 @@ from pathlib import Path
 
 from gossipcache.errors import Conflict
 from gossipcache.files.reserved_names import staging_dir_name
+from gossipcache.system.paths import is_present
 
 
 def _format_marker(token: str, number: int) -> str:
@@ -79,13 +80,17 @@ class MarkerSearch:
 
     def _list_markers(self, directory: Path) -> set[str]:
         if directory not in self._entries:
-            found: set[str] = set()
-            # Unlike a lookup, opening a directory makes NFS ask the server for its entries.
-            with suppress(OSError):
-                found = set(os.listdir(directory))
             ours = {self._directory_marker, *self._markers.values()}
-            self._entries[directory] = found & ours
+            self._entries[directory] = _select_present(directory, ours)
         return self._entries[directory]
+
+
+def _select_present(directory: Path, names: set[str]) -> set[str]:
+    try:
+        # Unlike a lookup, opening a directory makes NFS ask the server for its entries.
+        return names.intersection(os.listdir(directory))
+    except OSError:  # We may be allowed to search a directory, but not to list it.
+        return {name for name in names if is_present(directory / name)}
 
 
 def _make_overlap_error(path: Path) -> Conflict:

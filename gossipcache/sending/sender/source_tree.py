@@ -210,6 +210,8 @@ class SourceTree:
         search = MarkerSearch(inventory.marker_token, names, directory)
         own_names = set()
         for name, path in self._paths.items():
+            if os.fsencode(name) in self.scanned.unreadable:  # The host leaves it alone.
+                continue
             if search.is_own_output(name, path):
                 own_names.add(os.fsencode(name))
                 continue
