@@ -18,6 +18,7 @@ from gossipcache.errors import NotPermitted
 from gossipcache.home.default_home import find_per_host_home
 from gossipcache.home.host import get_host_name
 from gossipcache.home.private_files import make_private_directories
+from gossipcache.system.paths import is_dir, is_present
 
 
 def prepare_cache_dir(local: LocalHome, cache_dir: str | None) -> Path | None:
@@ -34,7 +35,7 @@ def prepare_cache_dir(local: LocalHome, cache_dir: str | None) -> Path | None:
     home = local.home
     directory = Path.home() / os.path.expanduser(cache_dir)
     is_chosen = not home.is_default or home.path.is_symlink()
-    if is_chosen or home.is_member() or (home.path / "store").exists():
+    if is_chosen or home.is_member() or is_present(home.path / "store"):
         current = home.path.resolve()
         if not current.is_relative_to(directory.resolve()):
             local.warn(
@@ -44,7 +45,7 @@ def prepare_cache_dir(local: LocalHome, cache_dir: str | None) -> Path | None:
         return None
     failure = f"cannot keep the cache in {directory}"
     # We do not create it, because it may be on a disk that is not mounted.
-    if not directory.is_dir() or not os.access(directory, os.W_OK | os.X_OK):
+    if not is_dir(directory) or not os.access(directory, os.W_OK | os.X_OK):
         raise NotPermitted(
             f"{failure}: it is not a writable directory", "mount or create it, or choose another"
         )
@@ -71,7 +72,7 @@ def create_linked_home(local: LocalHome, target: Path | None) -> Iterator[None]:
         yield
         return
     target.mkdir(0o700)  # This fails if another user has planted something since the check.
-    has_settings = local.home.config_path.exists()
+    has_settings = is_present(local.home.config_path)
     _link_home(local, target)
     try:
         yield
@@ -83,13 +84,14 @@ def create_linked_home(local: LocalHome, target: Path | None) -> Iterator[None]:
 
 def _link_home(local: LocalHome, target: Path) -> None:
     settings = local.home.config_path
-    if settings.exists():
+    if is_present(settings):
         # A home that we find again has settings of its own, which its node depends on.
-        is_taken = (target / settings.name).exists()
+        is_taken = is_present(target / settings.name)
         shutil.copy(settings, target / "config.toml.old" if is_taken else target)
     home = find_per_host_home()
     make_private_directories(home.path.parent)
     # Without a node, it has nothing else of value. `send` leaves its stat cache there.
-    shutil.rmtree(home.path, ignore_errors=True)
+    if home.path == local.home.path:  # We have examined no other home.
+        shutil.rmtree(home.path, ignore_errors=True)
     home.path.symlink_to(target)
     local.home = home

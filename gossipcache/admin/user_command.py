@@ -11,6 +11,7 @@ from pathlib import Path
 from gossipcache.admin.local_home import WarningCallback
 from gossipcache.home.login_shell import get_shell, is_true_at_login
 from gossipcache.system.build import compute_build_id, is_copy, locate_copies, protect_copy
+from gossipcache.system.paths import is_present
 
 _FINDS_COMMAND = b"command -v gossipcache"
 _COMMAND_HEADER = b"#!/bin/sh\n# Written by 'gossipcache cluster add'.\n"
@@ -32,7 +33,7 @@ def provide_command(warn: WarningCallback) -> str:
     """
     path = Path.home() / ".local/bin/gossipcache"
     is_ours = path.is_file() and path.read_bytes().startswith(_COMMAND_HEADER)
-    if os.path.lexists(path) and not is_ours:
+    if is_present(path, follow_symlinks=False) and not is_ours:
         if is_copy():
             warn(f"{path} is not ours to replace; this build is {sys.prefix}/bin/gossipcache")
             return ""
@@ -57,7 +58,7 @@ def _find_profile(shell: str) -> Path | None:
     profiles = [Path.home() / name for name in _PROFILES.get(Path(shell).name, ())]
     if not profiles:
         return None
-    return next(filter(Path.exists, profiles), profiles[-1])
+    return next(filter(is_present, profiles), profiles[-1])
 
 
 def _extend_profile(profile: Path) -> None:

@@ -26,6 +26,7 @@ from gossipcache.errors import GossipcacheError, TimedOut
 from gossipcache.home.directory import Home
 from gossipcache.home.private_files import open_private_file, write_private_file
 from gossipcache.system.build import protect_copy
+from gossipcache.system.paths import is_present, read_if_present
 
 COMMAND_TIMEOUT_S = 30.0
 MANAGER_TIMEOUT_S = 10.0
@@ -102,7 +103,7 @@ class UserService:
 
     def remove(self) -> bool:
         """Remove the unit, and return whether there was one. Its node keeps running."""
-        if not self.unit_path.exists():
+        if not is_present(self.unit_path):
             return False
         self._link_path.unlink(missing_ok=True)
         self.unit_path.unlink()
@@ -176,7 +177,7 @@ class UserService:
             command=command, name=self.name, no_restart_status=NO_RESTART_STATUS
         )
         content = os.fsencode(text)
-        if self.unit_path.exists() and self.unit_path.read_bytes() == content:
+        if read_if_present(self.unit_path) == content:
             return False
         protect_copy(f"boot-{self.name}")
         self.unit_path.parent.mkdir(parents=True, exist_ok=True)

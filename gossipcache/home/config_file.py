@@ -12,6 +12,7 @@ from gossipcache.errors import NotPermitted, UsageError
 from gossipcache.home.directory import Home
 from gossipcache.home.private_files import write_private_file
 from gossipcache.home.settings import load_settings, parse_config, to_toml_value
+from gossipcache.system.paths import is_present, resolve_symlinks
 
 
 def read_config_text(home: Home) -> str:
@@ -75,8 +76,8 @@ def _edit_toml(text: str, changes: Mapping[str, object]) -> str:
 
 
 def _replace_file(path: Path, text: str) -> None:
-    target = Path(os.path.realpath(path))  # Preserve a symlink, such as one into a dotfiles repo.
-    mode = stat.S_IMODE(target.stat().st_mode) if target.exists() else None
+    target = resolve_symlinks(path)  # Preserve a symlink, such as one into a dotfiles repo.
+    mode = stat.S_IMODE(target.stat().st_mode) if is_present(target) else None
     # rename(2) would replace a read-only file, so check the permissions explicitly.
     if mode is not None and not (mode & 0o222 and os.access(target, os.W_OK)):
         raise NotPermitted(

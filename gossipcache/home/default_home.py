@@ -10,6 +10,7 @@ from pathlib import Path
 from gossipcache.home.directory import Home, find_existing_ancestor, get_per_host_home_name
 from gossipcache.home.host import is_on_network_file_system
 from gossipcache.home.private_files import get_user_temp_path, require_owned_by_user
+from gossipcache.system.paths import is_present
 
 
 def resolve_home(path: str | None) -> Home:
@@ -32,9 +33,13 @@ def _choose_default_home() -> Home:
     """
     default = Home(Path(_get_default_home_path()), is_default=True)
     per_host = find_per_host_home()
-    if os.path.lexists(per_host.path):  # It may be a symlink to a disk that is not mounted.
-        return per_host
-    if default.has_run_on_this_host():
+    try:
+        # It may be a symlink to a disk that is not mounted.
+        if is_present(per_host.path, follow_symlinks=False):
+            return per_host
+        if default.has_run_on_this_host():
+            return default
+    except PermissionError:  # Only a command that needs the home has to fail.
         return default
     is_shared = (
         is_on_network_file_system(default.path)

@@ -12,6 +12,7 @@ from gossipcache.errors import (
     IntegrityError,
     NotPermitted,
 )
+from gossipcache.system.paths import is_dir
 
 KEY_SEED_BYTES = 32
 OWN_HOME_HINT = "use `home` to choose a directory that you own, or run the command as its owner"
@@ -39,14 +40,14 @@ def require_owned_by_user(directory: str) -> str:
 
 def make_private_directories(path: Path) -> None:
     """Create `path` and its missing parents with mode 0700, regardless of the umask."""
-    if path.is_dir():
+    if is_dir(path):
         return
     if path != path.parent:
         make_private_directories(path.parent)
     with suppress(FileExistsError):  # We lost a race, or it is a file.
         os.mkdir(path, 0o700)
         os.chmod(path, 0o700)
-    if not path.is_dir():
+    if not is_dir(path):
         raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), str(path))
 
 

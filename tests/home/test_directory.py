@@ -34,6 +34,7 @@ from gossipcache.protocol.policy import MAX_REVOCATIONS, SigningKeys
 from gossipcache.protocol.signing import Identity, Signed
 from tests.fakes.authority import FakeCluster
 from tests.fakes.forked import forked_child
+from tests.fakes.outages import fail_calls
 
 CREDENTIALS = FakeCluster().credentials(Identity(b"n" * 32))
 
@@ -435,3 +436,16 @@ def test_file_lock_fails_when_read_only_disk_cannot_create_it(
     refuse_to_create_files(monkeypatch, errno.EROFS)
     with pytest.raises(OSError, match=rf"Errno {errno.EROFS}"):
         FileLock(tmp_path / "lock")
+
+
+def test_node_key_is_not_replaced_when_its_lookup_fails(home: Home) -> None:
+    seed = home.ensure_node_key_seed()
+    with fail_calls("stat", home.key_path), pytest.raises(OSError, match=rf"Errno {errno.EIO}"):
+        home.ensure_node_key_seed()
+    assert home.ensure_node_key_seed() == seed
+
+
+def test_unreadable_members_do_not_make_a_node_standalone(home: Home) -> None:
+    home.members_path.mkdir()  # Even root cannot read this.
+    with pytest.raises(IsADirectoryError):
+        home.is_member()

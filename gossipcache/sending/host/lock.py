@@ -20,11 +20,9 @@ import msgspec
 
 from gossipcache.errors import NoSpace
 from gossipcache.files.reserved_names import LOCK_SUFFIX, derive_reserved_name
+from gossipcache.home.file_lock import NO_FLOCK_ERRNOS
 from gossipcache.ssh.messages.common import MAX_TEXT_CHARS
 from gossipcache.system.disk import OsDisk, OsFile
-
-_NO_FLOCK_ERRNOS = (errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP, 524)
-"""The last is the kernel's own ENOTSUPP, which some drivers let out."""
 
 
 class LockHolder(msgspec.Struct, frozen=True):
@@ -97,7 +95,7 @@ class OutputLock:
         except BlockingIOError:
             return False
         except OSError as error:
-            if error.errno not in _NO_FLOCK_ERRNOS:
+            if error.errno not in NO_FLOCK_ERRNOS:
                 raise
             self.has_flock = False
             time.sleep(0.1)  # A host that has come with us is describing itself, or taking over.
