@@ -6,13 +6,11 @@ those of `pathlib`. These raise it, unless it says that the path leads nowhere.
 
 from __future__ import annotations
 
-import errno
 import os
 import stat
 from pathlib import Path, PurePath
 
-ABSENT_ERRNOS = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
-"""A loop of symlinks is one way for a symlink to dangle."""
+from gossipcache.errors import ABSENT_ERRNOS
 
 
 def find_status(

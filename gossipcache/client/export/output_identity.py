@@ -10,12 +10,13 @@ import os
 from contextlib import suppress
 from pathlib import PurePath
 
+from gossipcache.errors import ABSENT_ERRNOS
 from gossipcache.files.dir_handles import DirectoryMoved
 from gossipcache.files.reserved_names import is_reserved_name
 from gossipcache.files.stat_cache import is_replaced
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.filesystem import FileStat
-from gossipcache.system.paths import ABSENT_ERRNOS, is_dir
+from gossipcache.system.paths import is_dir
 
 
 class OutputReplaced(DirectoryMoved):
