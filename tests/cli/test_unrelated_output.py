@@ -375,6 +375,16 @@ def test_delete_stops_when_guard_cannot_list_a_directory(
     assert set(os.listdir(data)) == {"config.json", "thesis"}
 
 
+def test_delete_stops_when_directory_of_our_group_is_denied(
+    daemon: EmbeddedDaemon, data: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shared = fill(data, "config.json", "thesis/chapter") / "thesis"
+    shared.chmod(0o770)
+    monkeypatch.setattr("gossipcache.system.disk.OsDirHandle.is_own_uid", lambda *_: False)
+    with fail_calls("listdir", shared, errno.EACCES), pytest.raises(NotPermitted):
+        daemon.cache.export("model", data, delete=True)
+
+
 def test_delete_leaves_directory_alone_when_its_mode_keeps_us_out(
     daemon: EmbeddedDaemon, data: Path
 ) -> None:
