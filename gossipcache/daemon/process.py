@@ -44,6 +44,7 @@ from gossipcache.system.bug_report import convert_exception
 from gossipcache.system.build import compute_build_id, protect_copy
 from gossipcache.system.concurrency import run_and_log_errors, supervise, unwrap_single_error
 from gossipcache.system.daemonize import detach, find_low_hard_limits, raise_open_file_limit
+from gossipcache.system.paths import is_present
 
 FORCE_EXIT_TIMEOUT_S = 4.5
 """Force an exit if a graceful shutdown takes longer than this. The store is crash-safe."""
@@ -170,7 +171,7 @@ async def _serve_until_stopped(
     stopping, serving, draining = trio.Event(), trio.Event(), trio.Event()
     drain_timeout_s = settings["drain_timeout_s"]
     # Without credentials, the port would admit every local user.
-    networked = settings.has_cluster_address or home.credentials_path.exists()
+    networked = settings.has_cluster_address or is_present(home.credentials_path)
 
     def on_signal(signum: int) -> None:
         if stopping.is_set() or draining.is_set():

@@ -7,6 +7,7 @@ import pwd
 from contextlib import suppress
 from pathlib import Path
 
+from gossipcache.errors import from_os_error
 from gossipcache.home.directory import Home, find_existing_ancestor, get_per_host_home_name
 from gossipcache.home.host import is_on_network_file_system
 from gossipcache.home.private_files import get_user_temp_path, require_owned_by_user
@@ -21,7 +22,10 @@ def resolve_home(path: str | None) -> Home:
     chosen = path or os.environ.get("GOSSIPCACHE_HOME")
     if chosen:
         return Home(Path(os.path.expanduser(chosen)))
-    return _choose_default_home()
+    try:
+        return _choose_default_home()
+    except OSError as error:
+        raise from_os_error(error) from error
 
 
 def _choose_default_home() -> Home:
