@@ -13,7 +13,7 @@ from gossipcache.transfer.store.verifier import MAX_READ_ATTEMPTS
 from sim.cluster.cluster import HOME
 from sim.storage.inodes import find_files
 from tests.node.harness import PIECE_BYTES, SimCluster, get_stored_blob, query, run_in_cluster
-from tests.node.helpers import list_complete
+from tests.node.helpers import flip_bit, get_current, list_complete
 
 pytestmark = pytest.mark.slow
 
@@ -120,6 +120,48 @@ def test_pieces_stay_until_other_copy_delivers() -> None:
     run_in_cluster(test, nodes=2)
 
 
+def test_pieces_stay_when_repair_has_no_space() -> None:
+    async def test(world: SimCluster) -> None:
+        await import_layout(world, "linked")
+        await world.export("n1", "report", sync=True)
+        world.node("n0").services.store.set_quota(SIZE // 2)
+        add_bad_sector(world, "n0")
+        (unchecked,) = (await verify(world, "n0")).unchecked
+        assert unchecked.code == "no_space"
+        await world.kill("n1")
+        clear_bad_sectors(world, "n0")
+        await world.export("n0", "report")
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_export_repairs_linked_file_that_is_corrupt_and_has_bad_sector() -> None:
+    async def test(world: SimCluster) -> None:
+        await import_layout(world, "linked")
+        await world.export("n1", "report", sync=True)
+        flip_bit(world, "n0", "report", 0)
+        world.node("n0").services.store.verifier.verify(get_current(world, "n0", "report").blob_id)
+        add_bad_sector(world, "n0")
+        await world.export("n0", "report")
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_bad_sector_is_repaired_when_start_has_failed_to_sync_download() -> None:
+    async def test(world: SimCluster) -> None:
+        await import_layout(world, "file")
+        await world.export("n1", "report", sync=True)
+        catalog = world.node("n1").services.store.verifier.catalog
+        blob = get_stored_blob(world, "n1", "report")
+        catalog.update_blob(blob, "lazy", state="written")
+        catalog.set_unsynced(blob.blob_id, True)
+        add_bad_sector(world, "n1")
+        await trio.sleep(RECOVERY_LIMIT_S)
+        assert get_stored_blob(world, "n1", "report").is_reliable
+
+    run_in_cluster(test, nodes=2)
+
+
 def test_copies_repair_each_other_when_their_bad_sectors_differ() -> None:
     async def test(world: SimCluster) -> None:
         await import_layout(world, "file")
@@ -153,6 +195,19 @@ def test_unreadable_copy_does_not_confirm_removal_of_good_one(fault: str) -> Non
         with pytest.raises(NotPermitted):
             await world.delete("n0", "report", local=True)
         assert list_complete(world, "n0") == ["report"]
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_unreadable_copy_does_not_count_for_import() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "report", SIZE, copies=2)
+        for machine in ("n0", "n1"):  # The import repairs only that of n0.
+            add_bad_sector(world, machine)
+        await verify(world, "n0")
+        await trio.sleep(RECOVERY_LIMIT_S)
+        result = await world.import_content("n0", "report", SIZE, copies=2)
+        assert "1 of 2 copies" in result.warnings[0]
 
     run_in_cluster(test, nodes=2)
 

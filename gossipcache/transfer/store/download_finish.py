@@ -126,7 +126,8 @@ class DownloadFinisher:
         if self.reader.is_detached(blob_id):
             self._copy_detached(blob)
         elif blob.state == "written" and blob_id in self.catalog.unsynced_blobs:
-            self.rewriter.rewrite(blob, self.reader.load_tree(blob_id))
+            with self.reader.record_failure(blob_id):
+                self.rewriter.rewrite(blob, self.reader.load_tree(blob_id))
         elif blob.state == "written":
             try:
                 self.files.sync([blob])

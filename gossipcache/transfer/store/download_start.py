@@ -138,7 +138,8 @@ class DownloadStarter:
         )
         may_borrow = self.catalog.may_borrow(blob, [reference])
         if not can_stay or (blob.is_borrowed and not may_borrow):
-            self.rewriter.rewrite(blob, tree, may_borrow=may_borrow)
+            with self.reader.record_failure(blob.blob_id):
+                self.rewriter.rewrite(blob, tree, may_borrow=may_borrow)
         blob = self.catalog.get_blob(blob.blob_id)
         if blob.state != "partial":
             return
