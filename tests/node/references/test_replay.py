@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager, nullcontext
 from functools import partial
@@ -24,9 +25,11 @@ from gossipcache.protocol.messages.records import (
     WriteRecordsRequest,
 )
 from gossipcache.protocol.messages.schedule import AnnounceRequest
+from gossipcache.requests import DeleteRequest
 from sim.cluster.machine import NodeKilled
 from sim.faults import ClockStepBack, ClockStepForward, Partition, SlowSync, WriteError
 from sim.faults.injection.injector import FaultInjector
+from sim.storage.file import SimFile
 from tests.node.harness import (
     DATA_DIR,
     SendRequest,
@@ -35,6 +38,7 @@ from tests.node.harness import (
     list_references,
     lose_request,
     node_id,
+    query,
     read_content,
     record_requests,
     run_in_cluster,
@@ -181,6 +185,19 @@ def test_provisional_deletion_warns_when_disk_refuses_it() -> None:
         assert await read_all_tags(world, "n1") == {}
 
     run_in_cluster(test, nodes=2)
+
+
+@pytest.mark.slow
+def test_repeated_deletion_saves_the_one_that_disk_refused() -> None:
+    async def test(world: SimCluster) -> None:
+        await put(world, "n0", b"old")
+        with patch.object(SimFile, "write_at", side_effect=OSError(errno.EIO, "failing")):
+            await world.delete("n0", "model")
+        with pytest.raises(EntryNotFound):
+            await world.run_on_node("n0", lambda node: node.delete(DeleteRequest(query("model"))))
+        assert not world.node("n0").services.catalog.has_unsaved_changes
+
+    run_in_cluster(test, nodes=1)
 
 
 @pytest.mark.slow
