@@ -11,6 +11,7 @@ from gossipcache.node.commands.maintenance import MAX_RETRY_DELAY_S
 from gossipcache.requests import PinRequest
 from gossipcache.transfer.store.verifier import MAX_READ_ATTEMPTS
 from sim.cluster.cluster import HOME
+from sim.cluster.oracle import Tree
 from sim.storage.inodes import find_files
 from tests.node.harness import PIECE_BYTES, SimCluster, get_stored_blob, query, run_in_cluster
 from tests.node.helpers import flip_bit, get_current, list_complete
@@ -215,7 +216,7 @@ def test_unreadable_copy_does_not_count_for_import() -> None:
 @pytest.mark.parametrize("layout", ["file", "directory"])
 def test_import_repairs_sole_copy(layout: str) -> None:
     async def test(world: SimCluster) -> None:
-        tree = {"weights": world.streams.get("test").randbytes(SIZE)}
+        tree: Tree = {"weights": world.streams.get("test").randbytes(SIZE)}
         for _ in range(2):
             if layout == "file":
                 await world.import_content("n0", "report", SIZE)
