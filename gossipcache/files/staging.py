@@ -114,17 +114,19 @@ class StagedEntries:
         its directory, or if it would be open to more users than the file that it replaces.
         """
         old = self._replacing.get(parts)
+        # Without attributes, the link keeps the mode of the cached file.
+        if attributes is None and old and existing.stat().mode & ~old.mode & 0o066:
+            return False
+        directory, name = self._ensure_parent_dir(parts)
         try:
-            # Without attributes, the link keeps the mode of the cached file.
-            if attributes is None and old and existing.stat().mode & ~old.mode & 0o066:
-                return False
-            directory, name = self._ensure_parent_dir(parts)
             if attributes is not None:
                 directory.apply_inherited_access(existing, name)
             directory.link(existing, name)
         except OSError as error:
             if error.errno not in _NO_LINK_ERRNOS:
                 raise
+            if attributes is not None and directory.stat(name):
+                directory.remove(name)  # The probe for the access has stayed behind.
             return False
         self.created[parts] = "file"
         if attributes is not None:
