@@ -60,7 +60,6 @@ class Catalog:
         incomplete_blobs: The blobs in any state but "complete".
         unsynced_blobs: Written blobs whose files must be replaced; see `sync_download`.
         unreadable_blobs: The blobs that have a piece on a bad sector.
-        large_blobs: The blobs with more than one leaf.
         linkable_blobs: The blobs that have segments or a link.
         exported_blobs: Those that hold the files of an output; see `LinkMeter`.
         borrowed: The files from `import --link`, and what they are charged.
@@ -77,8 +76,9 @@ class Catalog:
         self._unsynced_blobs: dict[BlobId, None] = {}
         self._unreadable_blobs: dict[BlobId, None] = {}
         self._large_blobs: dict[BlobId, None] = {}
+        """The blobs with more than one leaf."""
         self._large_tasks: dict[str, dict[TaskId, None]] = {}
-        """The tasks that refer to one of `large_blobs`, by cid."""
+        """The tasks that refer to one of those, by cid."""
         self._linkable_blobs: dict[BlobId, None] = {}
         self._superseded_tasks: dict[TaskId, None] = {}
         self._cache_tasks: dict[TaskId, None] = {}
@@ -98,7 +98,6 @@ class Catalog:
         self.incomplete_blobs: Final = self._incomplete_blobs.keys()
         self.unsynced_blobs: Final = self._unsynced_blobs.keys()
         self.unreadable_blobs: Final = self._unreadable_blobs.keys()
-        self.large_blobs: Final = self._large_blobs.keys()
         self.linkable_blobs: Final = self._linkable_blobs.keys()
         self.exported_blobs: Collection[BlobId] = ()
         self.borrowed: Final = BorrowedFiles()
@@ -160,9 +159,9 @@ class Catalog:
         """Return a task's newest current reference. The record may have changed since."""
         return next((item for item in self.get_references(task_id) if item.is_current), None)
 
-    def list_large_tags(self, cid: str) -> list[Reference]:
-        """Return the current reference of each tag of `cid` that has one of `large_blobs`."""
-        return list(filter(None, map(self.find_current, list(self._large_tasks.get(cid, ())))))
+    def list_large_tasks(self, cid: str) -> list[TaskId]:
+        """Return the task of each tag of `cid` that refers to a blob with several leaves."""
+        return list(self._large_tasks.get(cid, ()))
 
     def get_known_version(self, task_id: TaskId) -> int:
         """Return the record version that a task's references reflect, or 0."""

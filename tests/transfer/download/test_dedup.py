@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from pathlib import PurePath
+from unittest.mock import patch
 
 import pytest
 
@@ -43,6 +44,13 @@ def test_dedup_finds_pieces_of_other_version(local: StoreHarness) -> None:
     found = read_copyable_pieces(find_duplicates(local, NEW))
     assert found == split_pieces(NEW, [0, 1, 3, 4, 5, 6, 7])
     assert not find_duplicates(local, NEW, cid="other").copyable_pieces
+
+
+def test_dedup_looks_at_no_file_with_another_name(local: StoreHarness) -> None:
+    local.import_bytes(OLD, cid="something else")
+    with patch.object(local.store.catalog, "find_blob") as find_blob:
+        find_duplicates(local, NEW)
+    find_blob.assert_not_called()
 
 
 @pytest.mark.slow

@@ -29,13 +29,13 @@ def test_lookup_tables_follow_rows(sim: SimHarness) -> None:
             *catalog.superseded_tasks,
             *catalog.list_expiring_tasks(2000),
             *catalog.incomplete_blobs,
-            *catalog.large_blobs,
+            *catalog.list_large_tasks("a cid"),
         ]
 
-    old = sim.blob(sim.import_bytes(OLD, expires_at=2000))
+    sim.import_bytes(OLD, expires_at=2000)
     new = sim.begin_download(b"x", manifest_for(b"x", generation=2))
     for _ in range(2):
-        assert list_members() == [TASK, TASK, new.blob_id, old.blob_id]
+        assert list_members() == [TASK, TASK, new.blob_id, TASK]
         assert sim.store.catalog.get_known_version(TASK) == 2
         sim.reopen()
     sim.delete()
