@@ -20,6 +20,7 @@ import hashlib
 import ssl
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from gossipcache.auth.credentials import Credentials
@@ -415,6 +416,7 @@ def extract_root_key(root_pem: str) -> PublicKey:
     return ssl.PEM_cert_to_DER_cert(root_pem).partition(_ED25519_SPKI_PREFIX)[2][:32]
 
 
+@lru_cache(maxsize=1024)  # Each download opens several connections to the same few nodes.
 def parse_node_certificate(der: bytes | None) -> tuple[PublicKey, NodeClaims]:
     """Return the key and the claims of the certificate that a TLS handshake has verified.
 
