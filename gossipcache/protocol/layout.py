@@ -6,6 +6,9 @@ grows then shifts only the rest of its run, and all other leaves keep their dige
 
 Where a run ends depends on paths and sizes alone, as in content-defined chunking. Equal directories
 therefore get equal blobs, whatever their history. All sizes scale with the leaf size.
+
+A smaller directory has smaller leaves, and no padding. The leaf size alone tells the two apart. It
+is part of the blob's id, so a manifest cannot give a verified blob another layout.
 """
 
 from __future__ import annotations
@@ -18,7 +21,12 @@ from typing import Protocol
 
 from blake3 import blake3
 
-from gossipcache.protocol.blob import MAX_SEGMENTS, MIN_SEGMENT_LEAVES
+from gossipcache.protocol.blob import (
+    LEAF_BYTES,
+    MAX_SEGMENTS,
+    MIN_SEGMENT_LEAVES,
+    MIN_TREE_LEAF_BYTES,
+)
 
 MAX_LISTING_BYTES = 256 * 2**20
 """The size limit of a directory listing, which allows two million paths of 80 bytes."""
@@ -57,7 +65,7 @@ class Layout:
         """The total size of the listing, the files and their padding."""
         self._leaf_size = leaf_size
         self._spans: list[_Span] = []
-        if 0 < MIN_SEGMENT_LEAVES * leaf_size <= sum(file.size for file in files):
+        if is_padded(sum(file.size for file in files), leaf_size):
             self._place_in_spans(files)
             return
         for file in files:
@@ -77,7 +85,7 @@ class Layout:
             if not file.size:
                 self._place(file)
                 continue
-            is_large = file.size >= MIN_SEGMENT_LEAVES * self._leaf_size
+            is_large = is_padded(file.size, self._leaf_size)
             if span is None or is_large or span.is_file or span.rank is not None:
                 self._pad()
                 span = _Span(self.size, self.size, is_large)
@@ -115,6 +123,13 @@ class Layout:
             start = groups.pop().start if run.start in merged_starts else run.start
             groups.append(_Span(start, run.end, is_file=False))
         return groups
+
+
+def is_padded(size: int, leaf_size: int) -> bool:
+    """Return whether a directory's files of `size` bytes, or one such file, get padding."""
+    # Even smaller leaves are the full ones of a simulation, which scales everything down.
+    is_divided = MIN_TREE_LEAF_BYTES <= leaf_size < LEAF_BYTES
+    return not is_divided and 0 < MIN_SEGMENT_LEAVES * leaf_size <= size
 
 
 def is_run_boundary(file: SizedFile, run_bytes: int, min_run_bytes: int) -> bool:

@@ -11,7 +11,7 @@ import gossipcache
 from gossipcache.dht.ring import Ring
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import derive_node_id, derive_task_id
-from gossipcache.protocol.blob import BlobInfo, choose_piece_size
+from gossipcache.protocol.blob import BlobInfo, choose_leaf_size, choose_piece_size
 from gossipcache.protocol.layout import Layout
 from gossipcache.protocol.listing import FileEntry
 from gossipcache.protocol.signing import Identity
@@ -53,6 +53,21 @@ def _list_piece_size_steps(leaf_size: int) -> list[list[int]]:
     return steps
 
 
+def _list_leaf_size_steps(*, is_tree: bool) -> list[list[int]]:
+    """Return each leaf size, after the smallest blob that has it. Steps are at powers of two."""
+    steps = [[0, _LEAF_BYTES]]
+    for size in (2**power + offset for power in range(45) for offset in (-1, 0, 1)):
+        leaf_size = choose_leaf_size(size, _LEAF_BYTES, is_tree=is_tree)
+        if leaf_size != steps[-1][1]:
+            steps.append([size, leaf_size])
+    return steps
+
+
+def _lay_out_small_directory() -> list[int]:
+    files = [FileEntry(b"%d" % number, 2**22 + 1, False, b"") for number in range(3)]
+    return Layout(files, 1000, choose_leaf_size(3 * 2**22, _LEAF_BYTES, is_tree=True)).offsets
+
+
 def _lay_out_directory() -> list[int]:
     sizes = [3**power for power in range(18)] * 20
     files = [FileEntry(b"%03d" % number, size, False, b"") for number, size in enumerate(sizes)]
@@ -74,11 +89,14 @@ DERIVATIONS: dict[str, Callable[[], Any]] = {
     "node id": lambda: _KEY.node_id.hex(),
     "task id": lambda: derive_task_id("model", "tag").hex(),
     "blob id": _derive_blob_id,
+    "leaf size of a file": lambda: _list_leaf_size_steps(is_tree=False),
+    "leaf size of a directory": lambda: _list_leaf_size_steps(is_tree=True),
     "piece size": lambda: _list_piece_size_steps(_LEAF_BYTES),
     "piece size of a patch": lambda: _list_piece_size_steps(
         BlobInfo(0, _LEAF_BYTES, b"").patch_leaf_size
     ),
     "layout of a directory": _lay_out_directory,
+    "layout of a small directory": _lay_out_small_directory,
     "ring": _place_records,
     "signature": lambda: _KEY.sign(b"domain", b"payload").signature.hex(),
     "batch signature": lambda: _KEY.sign_batch(b"domain", [b"a", b"b", b"c"])[2].signature.hex(),

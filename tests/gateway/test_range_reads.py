@@ -7,7 +7,7 @@ import os
 
 import pytest
 
-from gossipcache.protocol.blob import LEAF_BYTES
+from gossipcache.protocol.blob import LEAF_BYTES, choose_leaf_size
 from gossipcache.requests import StatusRequest
 from gossipcache.testing import cluster
 from tests.e2e.cluster import wait_until
@@ -15,6 +15,9 @@ from tests.fakes.origin import COMMIT, FakeHub
 from tests.gateway.conftest import GatewayClient
 
 Gateways = tuple[GatewayClient, GatewayClient]
+
+SIZE = 12 * 2**20
+PIECE_BYTES = choose_leaf_size(SIZE, LEAF_BYTES)
 
 pytestmark = pytest.mark.slow
 
@@ -31,23 +34,23 @@ def count_received_bytes(gateway: GatewayClient) -> int:
 
 def test_range_request_downloads_only_its_pieces(gateways: Gateways) -> None:
     one, two = gateways
-    plain, stored, layer = (os.urandom(12 * LEAF_BYTES) for _ in range(3))
+    plain, stored, layer = (os.urandom(SIZE) for _ in range(3))
     files = [
         ("/cache/", "plain", plain),
         ("/s3/", "bucket/key", stored),
         ("/v2/app/blobs/", f"sha256:{hashlib.sha256(layer).hexdigest()}", layer),
     ]
-    start, stop = 5 * LEAF_BYTES - 10, 6 * LEAF_BYTES + 10
+    start, stop = 5 * PIECE_BYTES - 10, 6 * PIECE_BYTES + 10
     before = count_received_bytes(two)
     for prefix, name, data in files:
         one.node.import_bytes(data, name)
         got = two("GET", prefix + name, headers={"Range": f"bytes={start}-{stop - 1}"})
         assert (got.status, got.body) == (206, data[start:stop])
-    assert count_received_bytes(two) - before == len(files) * 3 * LEAF_BYTES
+    assert count_received_bytes(two) - before == len(files) * 3 * PIECE_BYTES
 
 
 def test_range_request_downloads_only_its_piece_when_another_node_has_mirrored_file() -> None:
-    data, path = os.urandom(12 * LEAF_BYTES), f"/me/model/resolve/{COMMIT}/weights"
+    data, path = os.urandom(SIZE), f"/me/model/resolve/{COMMIT}/weights"
     with FakeHub({"weights": data}) as hub:
         settings = {"gateway.listen": "127.0.0.1:0", "gateway.hub_origin": hub.address}
         with cluster(nodes=3, settings=settings) as nodes:
@@ -61,7 +64,7 @@ def test_range_request_downloads_only_its_piece_when_another_node_has_mirrored_f
             for other in others:
                 assert other("GET", path, headers={"Range": "bytes=-10"}).body == data[-10:]
             # One of them may have been chosen to keep the second copy.
-            assert min(map(count_received_bytes, others)) == LEAF_BYTES
+            assert min(map(count_received_bytes, others)) == PIECE_BYTES
 
 
 def test_file_is_cached_when_ranges_have_covered_it(gateways: Gateways) -> None:

@@ -5,18 +5,24 @@ from __future__ import annotations
 from cachetools import LRUCache
 
 from gossipcache.model.ids import BlobId
+from gossipcache.protocol.blob import MIN_LEAF_BYTES
 from gossipcache.transfer.merkle import DigestTree
 
 MAX_BUFFER_BYTES = 16 * 2**20
 """Large, because each buffer costs two thread switches, during which we hold the GIL."""
 MAX_TREES = 64
 MAX_TREE_BYTES = 16 * 2**20
-MAX_LEAVES = 32
+MAX_CACHED_LEAF_BYTES = 32 * 2**20
 
 
 def _weigh_tree(tree: DigestTree) -> int:
     """Return a size with which at least one tree fits, and at most `MAX_TREES`."""
     return min(max(len(tree.digests), MAX_TREE_BYTES // MAX_TREES), MAX_TREE_BYTES)
+
+
+def _weigh_leaf(leaf: bytes) -> int:
+    """Return a size that also limits the number of leaves, each of which has an overhead."""
+    return max(len(leaf), MIN_LEAF_BYTES)
 
 
 class ReadCache:
@@ -26,7 +32,7 @@ class ReadCache:
         self._buffer_bytes: dict[object, int] = {}
         """The size of each reader's buffer."""
         self.trees = LRUCache[BlobId, DigestTree](MAX_TREE_BYTES, _weigh_tree)
-        self.leaves = LRUCache[tuple[BlobId, int], bytes](MAX_LEAVES)
+        self.leaves = LRUCache[tuple[BlobId, int], bytes](MAX_CACHED_LEAF_BYTES, _weigh_leaf)
         """The verified content of leaves."""
 
     def reserve_buffer(self, reader: object, wanted_bytes: int, cpu_count: int) -> int:

@@ -17,8 +17,8 @@ from gossipcache.node.commands import read_blob, read_cache
 from gossipcache.transfer.store.integrity import read_leaves
 from tests.node.harness import PIECE_BYTES, SimCluster, query, run_in_cluster
 
-LEAF_BYTES = 2**20
-CONTENT = os.urandom(4 * LEAF_BYTES)
+LEAF_BYTES, LEAF_COUNT = 64 * 1024, 32
+CONTENT = os.urandom(LEAF_COUNT * LEAF_BYTES)
 
 
 @pytest.fixture
@@ -38,7 +38,7 @@ def count_hashed_leaves(hashed: Mock) -> int:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("count", [100_000, LEAF_BYTES - 1])
+@pytest.mark.parametrize("count", [10_000, LEAF_BYTES - 1])
 async def test_small_sequential_reads_hash_each_leaf_once(
     tmp_path: Path, hashed: Mock, count: int
 ) -> None:
@@ -46,13 +46,13 @@ async def test_small_sequential_reads_hash_each_leaf_once(
         await cache.import_bytes(CONTENT, "x")
         for offset in range(0, len(CONTENT), count):
             assert await cache.read("x", offset=offset, count=count) == CONTENT[offset:][:count]
-    assert count_hashed_leaves(hashed) == 4
+    assert count_hashed_leaves(hashed) == LEAF_COUNT
 
 
 async def test_small_read_hashes_again_only_when_leaf_was_least_recently_used(
     tmp_path: Path, hashed: Mock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(read_cache, "MAX_LEAVES", 2)
+    monkeypatch.setattr(read_cache, "MAX_CACHED_LEAF_BYTES", 2 * LEAF_BYTES)
     async with open_node(tmp_path) as cache:
         await cache.import_bytes(CONTENT, "x")
         for leaf in (0, 1, 0, 2, 0, 1):

@@ -12,10 +12,11 @@ from blake3 import blake3
 
 from gossipcache.errors import IntegrityError, NoSpace, SourceChanged
 from gossipcache.model.config import StoreConfig
+from gossipcache.protocol.blob import LEAF_BYTES
 from gossipcache.system.chunks import LARGE_CHUNK_BYTES, MULTITHREADING_THRESHOLD_BYTES
 from gossipcache.system.disk import OsDisk, OsFile
 from gossipcache.system.real_env import ThreadWorkerPool
-from gossipcache.transfer.ingest.file import StreamIngester
+from gossipcache.transfer.ingest.file import StreamIngester, hash_in_memory
 from sim.storage.disk import SimDisk
 from tests.fakes.manifests import PIECE, build_digest_tree, random_content
 from tests.transfer.samples import StoreHarness, ingest
@@ -64,9 +65,31 @@ def test_threaded_ingest_copies_and_hashes_large_file(
     assert ingested.digest.partition(":")[2] == whole.hexdigest()
 
 
+@pytest.mark.parametrize(
+    ("size", "leaf_size"),
+    [(2**19 - 1, 2**20), (2**19, 2**16), (2**22, 2**17), (2**25 - 1, 2**19), (2**25, 2**20)],
+)
+def test_blob_id_is_the_same_from_path_link_stream_and_memory(
+    os_harness: StoreHarness, size: int, leaf_size: int
+) -> None:
+    disk, stage = os_harness.disk, os_harness.store.stage
+    content = random_content(1000).ljust(size, b"\0")  # A stream leaves the rest as a hole.
+    path = os_harness.write_source("file", content)
+    expected = hash_in_memory(content, full_leaf_size=LEAF_BYTES, want_sha256=False).info
+    assert expected.leaf_size == leaf_size
+    for link in (False, True):
+        assert ingest(disk, stage(), path, leaf_size=LEAF_BYTES, link=link).info == expected
+    stream = StreamIngester(disk, stage(), want_sha256=True, full_leaf_size=LEAF_BYTES)
+    with closing(stream):
+        stream.feed(content)
+        assert stream.finish().info == expected
+
+
 def test_stream_and_file_ingest_produce_same_digests(harness: StoreHarness) -> None:
     content = random_content(5 * PIECE + 3)
-    stream = StreamIngester(harness.disk, harness.store.stage(), want_sha256=True, leaf_size=PIECE)
+    stream = StreamIngester(
+        harness.disk, harness.store.stage(), want_sha256=True, full_leaf_size=PIECE
+    )
     with closing(stream):
         for at in range(0, len(content), 777):
             stream.feed(content[at : at + 777])
@@ -81,7 +104,7 @@ def test_stream_keeps_trailing_zeros(harness: StoreHarness) -> None:
     """Zeros are skipped when writing, so the file must be extended to its full size."""
     staging = harness.store.stage()
     with closing(
-        StreamIngester(harness.disk, staging, want_sha256=True, leaf_size=PIECE)
+        StreamIngester(harness.disk, staging, want_sha256=True, full_leaf_size=PIECE)
     ) as stream:
         for part in (b"x", bytes(5)):
             stream.feed(part)
@@ -117,7 +140,9 @@ def test_threaded_ingest_fails_when_disk_fills_on_last_write(
 def test_stream_over_quota_is_rejected(harness: StoreHarness) -> None:
     harness.config = StoreConfig(quota_bytes=2500)
     harness.reopen()
-    stream = StreamIngester(harness.disk, harness.store.stage(), want_sha256=False, leaf_size=PIECE)
+    stream = StreamIngester(
+        harness.disk, harness.store.stage(), want_sha256=False, full_leaf_size=PIECE
+    )
     with closing(stream):
         stream.feed(bytes(2000))
         with pytest.raises(NoSpace):

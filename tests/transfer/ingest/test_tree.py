@@ -71,7 +71,7 @@ def test_tree_stream_accepts_chunks_of_any_size(
     os_harness: StoreHarness, directory: Path, part_bytes: int
 ) -> None:
     staging = os_harness.store.stage()
-    stream = TreeStreamIngester(staging, leaf_size=PIECE)
+    stream = TreeStreamIngester(staging, full_leaf_size=PIECE)
     sent = b"".join(serialize_directory(os_harness, directory))
     for at in range(0, len(sent), part_bytes):
         stream.feed(sent[at : at + part_bytes])
@@ -108,7 +108,7 @@ def test_truncated_or_overlong_tree_stream_is_rejected(
     sent = b"".join(serialize_directory(os_harness, directory))
     extra = struct.pack(">QQ", 1, 0)
     for wrong in (b"", sent[:5], sent[:50], sent[:-1], sent + b"x", sent + extra, b"\xff" * 100):
-        stream = TreeStreamIngester(os_harness.store.stage(), leaf_size=PIECE)
+        stream = TreeStreamIngester(os_harness.store.stage(), full_leaf_size=PIECE)
         with pytest.raises(ProtocolError):  # noqa: PT012 (some are refused only at the end)
             stream.feed(wrong)
             stream.finish()
@@ -237,7 +237,7 @@ def test_only_data_counts_against_quota(os_harness: StoreHarness, directory: Pat
     write_sparse_files(directory)
     head, *_ = serialize_directory(os_harness, directory)
     ingest_directory(os_harness, directory)
-    with closing(TreeStreamIngester(os_harness.store.stage(), leaf_size=PIECE)) as stream:
+    with closing(TreeStreamIngester(os_harness.store.stage(), full_leaf_size=PIECE)) as stream:
         stream.feed(head)
         with pytest.raises(NoSpace):  # The sender announced holes, but sends data.
             stream.feed(struct.pack(">QQ", 0, 2**21) + b"x" * 2**21)
