@@ -26,7 +26,7 @@ from sim.storage.disk import SimDisk
 from tests.fakes.channels import LinkFaults
 from tests.fakes.env import fake_env
 from tests.fakes.links import FakeRpcNetwork
-from tests.fakes.manifests import make_reference
+from tests.fakes.manifests import PIECE, make_reference
 from tests.transfer.samples import StoreHarness
 
 R = TypeVar("R")
@@ -47,7 +47,7 @@ class SwarmNode:
         self.harness = StoreHarness(SimDisk(), PurePath("/home"))
         self.store = self.harness.store
         self.metrics = Metrics()
-        self.config = TransferConfig()
+        self.config = TransferConfig(leaf_size_bytes=PIECE)
         self.limits = TransferLimits(self.config)
         env = fake_env(self.harness.disk, wall_time=lambda: self.harness.now)
         self.downloader = Downloader(

@@ -35,6 +35,7 @@ from gossipcache.transfer.download.events import (
 from gossipcache.transfer.limits import QUEUED_NOTICE_INTERVAL_S
 from tests.fakes.manifests import PIECE, manifest_for, random_content
 
+CONFIG = TransferConfig(leaf_size_bytes=PIECE)
 BUDGET = 8
 
 
@@ -75,9 +76,7 @@ class SwarmSimulation:
         self.manifest = manifest_for(random_content(piece_count * PIECE - 1))
         self.all_pieces = (1 << piece_count) - 1
         self.parents = parents
-        self.core = DownloadCore(
-            TransferConfig(), self.manifest.manifest.blob, BUDGET, random.Random(seed)
-        )
+        self.core = DownloadCore(CONFIG, self.manifest.manifest.blob, BUDGET, random.Random(seed))
         self.now = 0.0
         self.finished_at: float | None = None
         self.timed_out_at: float | None = None

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId
 from gossipcache.model.timeouts import PIECE_TIMEOUT_S
+from gossipcache.protocol.blob import MIN_LEAF_BYTES, BlobInfo
 from gossipcache.protocol.messages.schedule import PieceNeed
 from gossipcache.protocol.swarm import CrossZonePlan
 from gossipcache.system.rate_limit import TokenBucket
@@ -53,7 +54,7 @@ from gossipcache.transfer.download.events import (
     SuperSeedingAnnounced,
 )
 from tests.fakes.manifests import PIECE
-from tests.transfer.swarms import BUDGET, FakeParent, SwarmSimulation
+from tests.transfer.swarms import BUDGET, CONFIG, FakeParent, SwarmSimulation
 
 A, B, C, D, E, F = (NodeId(bytes([byte]) * 16) for byte in b"abcdef")
 
@@ -218,7 +219,7 @@ def test_request_window_exceeds_bandwidth_delay_product_by_one(piece_s: float, o
 def test_next_piece_is_requested_as_soon_as_rate_limit_allows() -> None:
     limiter = TokenBucket(PIECE / 100, burst=0.0)
     manifest = SwarmSimulation(4, {}).manifest.manifest
-    core = DownloadCore(TransferConfig(), manifest.blob, BUDGET, random.Random(0), limiter)
+    core = DownloadCore(CONFIG, manifest.blob, BUDGET, random.Random(0), limiter)
     core.handle_event(StoreReady(0), 0.0)
     core.handle_event(ParentsAssigned((A,)), 0.0)
     core.handle_event(ChannelOpened(A, 0, 0.001), 0.0)
@@ -797,7 +798,7 @@ def test_total_time_in_upload_queues_is_bounded() -> None:
 def test_queueing_and_opening_store_do_not_count_as_stall() -> None:
     swarm = SwarmSimulation(3, {A: FakeParent(queue_s=3 * LIMIT_S)}).start().run(until=1000.0)
     assert swarm.finished_at is not None
-    core = DownloadCore(TransferConfig(), swarm.manifest.manifest.blob, BUDGET, random.Random(0))
+    core = DownloadCore(CONFIG, swarm.manifest.manifest.blob, BUDGET, random.Random(0))
     core.handle_event(DigestTreeReady(), 0.0)
     assert core.next_timeout() is None, "the store is being opened, however long that takes"
 
@@ -1048,7 +1049,7 @@ def test_receiver_threads_are_spread_over_parents(
     parents: tuple[NodeId, ...], connections: int
 ) -> None:
     blob = SwarmSimulation(20, {}).manifest.manifest.blob
-    config = TransferConfig(max_connections=16)
+    config = TransferConfig(leaf_size_bytes=PIECE, max_connections=16)
     core = DownloadCore(config, blob, BUDGET, random.Random(0), receiver_threads=16)
     effects = core.handle_event(ParentsAssigned(parents), 0.0)
     assert effects == [ConnectToParent(parent, connections) for parent in parents]
@@ -1070,6 +1071,17 @@ def test_requests_are_coalesced_when_link_is_fast_and_nobody_seeks(may_seek: boo
     _, fetches = core_with_fast_parent(may_seek=may_seek)
     assert (fetches[-1].count > 1) != may_seek
     assert fetches[-1].index == fetches[-2].index + fetches[-2].count
+
+
+@pytest.mark.parametrize(("rtt_s", "count"), [(0.001, 4), (0.08, 16)])
+def test_small_pieces_are_coalesced_from_the_first_request(rtt_s: float, count: int) -> None:
+    blob = BlobInfo(32 * MIN_LEAF_BYTES, MIN_LEAF_BYTES, b"")
+    core = DownloadCore(TransferConfig(), blob, BUDGET, random.Random(0))
+    core.handle_event(StoreReady(0), 0.0)
+    assert core.handle_event(ParentsAssigned((A,)), 0.0) == [ConnectToParent(A, 1)]
+    core.handle_event(ChannelOpened(A, 0, rtt_s), 0.0)
+    first, *_ = core.handle_event(ParentHasPieces(A, (1 << 32) - 1), 0.0)
+    assert first == FetchPiece(A, slot=0, index=0, request_id=1, count=count)
 
 
 def test_coalesced_request_is_reassigned_entirely_when_parent_is_lost() -> None:
