@@ -3,20 +3,27 @@
 from __future__ import annotations
 
 from gossipcache.model.ids import NodeId
+from gossipcache.protocol.blob import LEAF_BYTES, MIN_LEAF_BYTES, BlobInfo
 from gossipcache.transfer.upload.super_seeding import (
     MAX_IGNORED_SUGGESTION_POLLS,
     MAX_RECENT_REQUESTS,
     SUGGESTION_BATCH_PIECES,
+    SuggestionSizes,
     SuperSeeder,
+    choose_suggestion_sizes,
 )
 
 PIECES = 16
 EVERYTHING = (1 << PIECES) - 1
 ANNE, BERT, CARL = (NodeId(name * 16) for name in (b"a", b"b", b"c"))
+LARGE_BLOB_SIZES = choose_suggestion_sizes(BlobInfo(2**30, LEAF_BYTES, b""))
+SMALL_BLOB_SIZES = choose_suggestion_sizes(BlobInfo(PIECES * MIN_LEAF_BYTES, MIN_LEAF_BYTES, b""))
 
 
-def make_seeder(*children: NodeId, start: int = 0) -> SuperSeeder:
-    seeder = SuperSeeder(PIECES, start)
+def make_seeder(
+    *children: NodeId, start: int = 0, sizes: SuggestionSizes = LARGE_BLOB_SIZES
+) -> SuperSeeder:
+    seeder = SuperSeeder(PIECES, start, sizes)
     for child in children:
         seeder.add_child(child)
     return seeder
@@ -251,3 +258,28 @@ def test_idle_readers_take_no_pieces_from_active_child() -> None:
     first = seeder.next_suggestion(ANNE)
     serve_pieces(seeder, ANNE, first)
     assert first | seeder.next_suggestion(ANNE) == EVERYTHING
+
+
+def test_small_blob_is_suggested_piece_by_piece_when_second_child_joins() -> None:
+    seeder = make_seeder(ANNE, sizes=SMALL_BLOB_SIZES)
+    assert seeder.next_suggestion(ANNE) == 0b11
+    seeder.add_child(BERT)
+    assert seeder.next_suggestion(BERT) == 0b100
+
+
+def test_first_child_of_small_blob_is_sole_only_when_grace_period_ends() -> None:
+    seeder = make_seeder(ANNE, sizes=SMALL_BLOB_SIZES)
+    for _ in range(SUGGESTION_BATCH_PIECES):
+        serve_pieces(seeder, ANNE, seeder.next_suggestion(ANNE))
+    assert seeder.next_suggestion(ANNE).bit_count() == SMALL_BLOB_SIZES.first_child
+    seeder.end_grace_period()
+    assert seeder.has_sole_child
+
+
+def test_child_keeps_its_pieces_when_it_only_subscribed_later() -> None:
+    seeder = make_seeder(ANNE)
+    serve_pieces(seeder, ANNE, EVERYTHING >> SUGGESTION_BATCH_PIECES)
+    seeder.add_child(BERT)
+    seeder.add_child(CARL)
+    assert seeder.next_suggestion(BERT)
+    assert seeder.next_suggestion(CARL) == 0
