@@ -26,6 +26,13 @@ from gossipcache.schedule.zone_stripes import ZoneStripes
 
 MAX_PARENTS_PER_CHILD = 5
 """The maximum number of parents within the child's own zone."""
+SMALL_BLOB_PIECE_COUNTS = range(9, 64)
+SMALL_BLOB_DEGREE = 3
+"""The limit on both the parents and the children of a node in the swarm of such a blob.
+
+A connection costs as much CPU time as several small pieces. And while a parent serves many children
+at once, none of them has a piece to pass on. With even fewer pieces, hops matter more.
+"""
 MAX_CANDIDATES = 64
 """How many candidate parents to sample for one assignment."""
 MAX_CHILDREN_PER_PARENT = 8
@@ -97,9 +104,8 @@ class ParentAssigner:
         zone_stripes = self._zone_stripes.get((child.swarm_key, child.zone))
         stripes = zone_stripes.get_stripe_mask(child) if zone_stripes is not None else 0
         choose = partial(self._choose_parents, child, swarm, now)
-        chosen = choose(
-            same_zone, MAX_PARENTS_PER_CHILD + self._count_extra_parents(child, swarm, now)
-        )
+        limit = get_parent_limit(child) + self._count_extra_parents(child, swarm, now)
+        chosen = choose(same_zone, limit)
         if stripes:
             chosen += self._choose_cross_zone_parents(child, swarm, stripes, other_zones, now)
         if child.need.is_blocked:
@@ -345,19 +351,33 @@ class ParentAssigner:
             return population
         return [*required, *self._rng.sample(population, MAX_CANDIDATES)]
 
+    def _count_used_slots(self, parent: NodeId, child: ChildSession, swarm: TaskSwarm) -> int:
+        """Return how many slots of `parent` are taken by nodes other than `child`."""
+        others = self._children_by_parent.get(parent, {}).keys() - {child.node_id}
+        if child.piece_count not in SMALL_BLOB_PIECE_COUNTS:
+            return len(others)
+        siblings = filter(None, map(swarm.children.get, others))
+        sibling_count = sum(parent in sibling.parents for sibling in siblings)
+        return max(len(others), sibling_count * MAX_CHILDREN_PER_PARENT // SMALL_BLOB_DEGREE)
+
     def _build_candidate(
         self, child: ChildSession, swarm: TaskSwarm, parent: NodeId, coverage: float, now: float
     ) -> ParentCandidate:
-        children = self._children_by_parent.get(parent, {})
         return ParentCandidate(
             node_id=parent,
             coverage=coverage,
-            child_count=len(children) - (child.node_id in children),
+            child_count=self._count_used_slots(parent, child, swarm),
             rate_bytes_s=self.scores.get_rate_bytes_s(parent),
             failure_reports=self.scores.count_failure_reports(parent, now),
             depth=swarm.get_hops_from_holder(parent),
             is_parent=parent in child.parents,
         )
+
+
+def get_parent_limit(child: ChildSession) -> int:
+    """Return how many parents `child` may have in its own zone, unless it is a straggler."""
+    is_small = child.piece_count in SMALL_BLOB_PIECE_COUNTS
+    return SMALL_BLOB_DEGREE if is_small else MAX_PARENTS_PER_CHILD
 
 
 def _compute_stripe_coverage(

@@ -40,7 +40,7 @@ from gossipcache.protocol.messages.schedule import (
     SampleTasksResponse,
     SessionResponse,
 )
-from gossipcache.schedule.assignments import MAX_PARENTS_PER_CHILD, ParentAssigner
+from gossipcache.schedule.assignments import ParentAssigner, get_parent_limit
 from gossipcache.schedule.holder_table import HEARTBEAT_TIMEOUT_S, HolderTable
 from gossipcache.schedule.session import MIN_REPORT_INTERVAL_S
 from gossipcache.schedule.swarm_state import ChildSession, ClusterState, SwarmKey, TaskSwarm
@@ -460,7 +460,7 @@ class Scheduler:
             self._cluster.zone_of(uploader),
         )
         for child in self._sessions.get_swarm(key).children.values():
-            if child.is_complete or len(child.parents) >= MAX_PARENTS_PER_CHILD:
+            if child.is_complete or len(child.parents) >= get_parent_limit(child):
                 continue
             earliest = child.last_assigned_at + MIN_REPORT_INTERVAL_S
             is_same_zone = child.zone == zone and child.node_id != uploader

@@ -36,6 +36,7 @@ from gossipcache.schedule.assignments import (
     MAX_CHILDREN_PER_PARENT,
     MAX_CROSS_ZONE_PARENTS,
     MAX_PARENTS_PER_CHILD,
+    SMALL_BLOB_DEGREE,
     STRAGGLER_EXTRA_PARENTS,
 )
 from gossipcache.schedule.holder_table import (
@@ -950,6 +951,14 @@ class TestSessions:
         advance(replica, FREE_SLOT_TIMEOUT_S + REASSIGN_INTERVAL_S)
         response = send_report(replica, last)
         assert len(response.parents) == MAX_PARENTS_PER_CHILD + STRAGGLER_EXTRA_PARENTS
+
+    def test_parent_gets_fewer_children_per_small_blob(self, replica: SchedulerHarness) -> None:
+        for name, children in (("small", CHILDREN[:4]), ("other small", CHILDREN[4:])):
+            task = make_signed_manifest(name, pieces=16)
+            replica.records[task.task_id] = FakeRecord(task)
+            replica.announce(SEED, make_entry(task))
+            assigned = [child for child in children if replica.register(child, task).parents]
+            assert assigned == children[:SMALL_BLOB_DEGREE]
 
     def test_full_parent_keeps_its_children(self, replica: SchedulerHarness) -> None:
         for child in CHILDREN[:MAX_CHILDREN_PER_PARENT]:
