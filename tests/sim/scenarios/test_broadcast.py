@@ -61,3 +61,10 @@ def test_broadcast_time_is_near_lower_bound(nodes: int) -> None:
     metrics = run_checked("broadcast", nodes, 1).metrics
     assert metrics["ratio"] <= 1.2
     assert metrics["wasted %"] <= 1.0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["broadcast-small-files", "broadcast-small-directories"])
+def test_seed_uploads_about_one_copy_when_content_is_small(name: str) -> None:
+    metrics = run_checked(name, 9, 1).metrics
+    assert max(metrics[f"{size_mib} MiB: copies"] for size_mib in (1, 4, 16)) <= 1.3

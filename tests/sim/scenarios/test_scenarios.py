@@ -25,7 +25,7 @@ NODE_COUNT_OVERRIDES = {
 BROADCAST_SCENARIOS = {
     "broadcast", "broadcast-crashes", "broadcast-crowd", "broadcast-one-slot",
     "broadcast-owner-dies", "broadcast-owner-stalls", "broadcast-slow", "broadcast-zones",
-    "broadcast-zones-crashes",
+    "broadcast-zones-crashes", "broadcast-small-files", "broadcast-small-directories",
 }  # fmt: skip
 """`test_broadcast.py` runs these, and also checks their efficiency."""
 CHAOS_SCENARIOS = [name for name in load_scenarios() if name.startswith("chaos")]
