@@ -12,7 +12,10 @@ from sim.network.fabric import LinkProfile
 from sim.scenarios.broadcast import EXPORT_TIMEOUT_S, SCHEDULER_COUNT, SEED_NODE, WARMUP_S
 
 MIB = 2**20
-LINK = LinkProfile(host_bytes_per_s=10e6 / 8)
+LINK_BYTES_PER_S = 10e6 / 8
+PIECE_WEIGHT = 4
+"""Weighted pieces let messages pass. Otherwise those would queue for longer than on a real link."""
+LINK = LinkProfile(host_bytes_per_s=PIECE_WEIGHT * LINK_BYTES_PER_S, piece_weight=PIECE_WEIGHT)
 FILE_SIZES_MIB = (1, 4, 16)
 DIRECTORY_SIZES_MIB = (1, 4, 16)
 """The last is the smallest directory that is padded, and that therefore keeps full leaves."""
@@ -69,7 +72,7 @@ async def _check_broadcast(cluster: SimCluster, cid: str, size: int) -> None:
             if name != SEED_NODE:
                 nursery.start_soon(export, name, rng.uniform(0, START_SPREAD_S))
     elapsed_s = cluster.clock.now - started_at - START_SPREAD_S
-    slowdown = elapsed_s * LINK.host_bytes_per_s / size
+    slowdown = elapsed_s * LINK_BYTES_PER_S / size
     copies = (seed_metrics.value("piece_sent_bytes") - sent_before) / size
     cluster.metrics |= {f"{cid}: slowdown": round(slowdown, 2), f"{cid}: copies": round(copies, 2)}
     if copies > MAX_COPIES:

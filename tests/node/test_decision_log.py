@@ -97,11 +97,11 @@ def test_log_has_lines_of_troubleshooting_guide(log: pytest.LogCaptureFixture) -
         gpu2, (gpu3, gpu1), _ = await world.find_record_replicas("n0", "model")
         await world.import_content(gpu1, "model", 240 * PIECE_BYTES)
         await world.export(gpu2, "model", sync=True)
+        world.node(gpu1).services.limits.update(LimitsChange(upload_rate=3 * PIECE_BYTES))
         log.clear()
 
         async def freeze(_sources: dict[str, int]) -> None:
             await FaultInjector(world).inject(Pause(node=gpu2, for_s=120.0))
-            world.node(gpu1).services.limits.update(LimitsChange(upload_rate=3 * PIECE_BYTES))
 
         await export_with_fault(world, gpu3, "model", freeze, timeout_s=100.0)
         guide = (DOCS / "how-to/troubleshoot.md").read_text()

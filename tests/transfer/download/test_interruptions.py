@@ -73,5 +73,6 @@ async def test_interrupted_download_leaks_no_files_and_records_no_lost_pieces(
         assert disk.open_files == open_before
         assert not child.store.catalog.is_protected(BLOB)
         assert child.downloader.live_pieces.get_bitmap(BLOB) is None
+        disk.medium.defects.clear()  # The fault may have come after the last write.
         check_pieces(StoreHarness(disk.crash(power_loss=True), PurePath("/home")).store)
     assert {0, 10} <= outcomes, "some were interrupted in time, and some were not"

@@ -595,6 +595,6 @@ async def test_download_adds_connections_within_limits_when_latency_bound(
     open_channel = AsyncMock(wraps=child.links.open_channel)
     monkeypatch.setattr(child.links, "open_channel", open_channel)
     monkeypatch.setattr(FakeChannel, "is_latency_bound", lambda _: is_latency_bound)
-    child.downloader.config = TransferConfig(max_connections=max_connections)
+    child.downloader.config = TransferConfig(leaf_size_bytes=PIECE, max_connections=max_connections)
     await child.download(manifest_for(content), FakeSwarm(*(item.node_id for item in parents)))
     assert open_channel.call_count == expected
