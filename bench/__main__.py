@@ -14,7 +14,7 @@ from pathlib import Path
 import click
 
 import gossipcache
-from bench import compression, delta, directories, everyday, readers, ssh, wan
+from bench import compression, delta, directories, everyday, readers, sizes, ssh, wan
 from bench.compression import measure_compression
 from bench.delta import MAX_RUNS, measure_delta
 from bench.delta_data import DATA_LAYOUT
@@ -27,6 +27,7 @@ from bench.membership import measure_crash_detection
 from bench.netns import get_namespaces_unavailable_reason
 from bench.readers import measure_readers
 from bench.report import BenchmarkParams, Report
+from bench.sizes import measure_sizes
 from bench.ssh import measure_ssh
 from bench.stat import measure_latency
 from bench.transfers import (
@@ -46,6 +47,7 @@ BENCHMARKS: dict[str, Callable[[BenchmarkParams], Report]] = {
     "one-to-four": measure_one_to_four,
     "one-to-eight": measure_one_to_eight,
     "one-to-twenty": measure_one_to_twenty,
+    "sizes": measure_sizes,
     "readers": measure_readers,
     "stat": measure_latency,
     "wan": measure_wan,
@@ -63,6 +65,7 @@ NEEDS_NAMESPACES = {
     "one-to-four",
     "one-to-eight",
     "one-to-twenty",
+    "sizes",
     "readers",
     "wan",
     "delta",
@@ -75,6 +78,7 @@ PARTS = {
     "delta": delta.PARTS,
     "compression": compression.PARTS,
     "readers": readers.PARTS,
+    "sizes": sizes.PARTS,
     "wan": wan.PARTS,
 }
 DEFAULT_SIZES_MIB = {
@@ -113,8 +117,8 @@ paths, and optional pairs are generated if they are missing.
 @click.option(
     "--baseline",
     type=click.Path(path_type=Path, exists=True, resolve_path=True),
-    help="A checkout of another commit, for ssh, everyday, directories, gil, readers, wan and "
-    "compression's broadcast to compare with.",
+    help="A checkout of another commit, for ssh, everyday, directories, gil, readers, sizes, "
+    "wan and compression's broadcast to compare with.",
 )
 @click.option(
     "--data",

@@ -77,7 +77,7 @@ def measure_wan(job: BenchmarkParams) -> Report:
     return Report(figures)
 
 
-def _shape_link(network: Network, link: Link, stack: ExitStack) -> None:
+def shape_link(network: Network, link: Link, stack: ExitStack) -> None:
     """Apply `link`, and give TCP the buffers that most distributions do."""
     for machine in network.machines:
         route = machine.run("ip", "route", "show", "default").stdout.split()
@@ -107,7 +107,7 @@ def _measure_link(job: BenchmarkParams, part: str) -> list[Figure]:
             contenders[f"{prefix}import + export"] = partial(_time_export, nodes, file)
             contenders[f"{prefix}push"] = partial(_time_copy, sender, host, push)
             contenders[f"{prefix}pull"] = partial(_time_copy, sender, sender, pull)
-        _shape_link(network, LINKS[part], stack)
+        shape_link(network, LINKS[part], stack)
         samples = run_interleaved(
             contenders, job.runs, job.log, warm_bytes=2 * job.size_bytes, warm_up=False
         )
@@ -151,7 +151,7 @@ def _measure_seeks(job: BenchmarkParams) -> list[Figure]:
             directory = job.directory / name / "nodes"
             nodes = stack.enter_context(run_cluster(machines, directory, NODE_PORT))
             nodes[0].run_command("import", "-i", "bench", str(file))
-            _shape_link(network, SEEK_LINK, stack)
+            shape_link(network, SEEK_LINK, stack)
             contenders[f"seek, {name}"] = partial(_time_seeks, nodes[1])
         samples = run_interleaved(contenders, job.runs, job.log, warm_bytes=2 * job.size_bytes)
     times_s = {name: median(run.seconds for run in samples[name]) for name in sorted(samples)}
