@@ -353,7 +353,8 @@ class ParentAssigner:
 
     def _count_used_slots(self, parent: NodeId, child: ChildSession, swarm: TaskSwarm) -> int:
         """Return how many slots of `parent` are taken by nodes other than `child`."""
-        others = self._children_by_parent.get(parent, {}).keys() - {child.node_id}
+        children = self._children_by_parent.get(parent, {})
+        others = [node_id for node_id in children if node_id != child.node_id]
         if child.piece_count not in SMALL_BLOB_PIECE_COUNTS:
             return len(others)
         siblings = filter(None, map(swarm.children.get, others))
