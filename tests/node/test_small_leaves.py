@@ -95,6 +95,36 @@ def test_publisher_keeps_digest_name_when_peer_disputes_it_with_other_leaves(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("factor", [0, 2])
+def test_publisher_keeps_digest_name_when_peer_disputes_it_with_other_listing_size(
+    factor: int,
+) -> None:
+    async def test(cluster: AttackScenario) -> None:
+        world = cluster.world
+        await start_cluster(cluster)
+        attacker, owner = await start_peer(cluster, WRITER), await start_peer(cluster, WRITER)
+        path = owner.write_user_file("d/file", random.Random(0).randbytes(2 * MIB))
+        request = ImportRequest(path.parent, None)
+        cid = (await world.run_on_node(owner.name, lambda node: node.import_file(request))).name
+        genuine = get_current(world, owner.name, cid).signed
+        file = world.node(owner.name).services.store.reader.open_complete(genuine.blob_id)
+        content = file.read_at(0, genuine.manifest.size)
+        file.close()
+        # Both are admitted together, and then the first has the blob verified for the second.
+        tagged = replace(genuine.manifest, tag="x", task_id=derive_task_id(cid, "x"))
+        listing_size = factor * genuine.manifest.listing_size
+        false = replace(genuine.manifest, listing_size=listing_size, context=(genuine.dot,))
+        staged = [await stage(world, attacker, manifest, content) for manifest in (tagged, false)]
+        manifests = tuple(item.signed for item in staged)
+        dispute = ReplicateRequest(manifests=manifests, mode="pending", wait=True)
+        await cluster.request(attacker.name, "n1", dispute, ReplicateResponse)
+        await trio.sleep(5.0)
+        assert await find_publisher(world, cid) == owner.name
+
+    run_scenario(test)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("is_directory", [False, True])
 def test_import_wins_digest_name_when_peer_has_forged_it(is_directory: bool) -> None:
     async def test(cluster: AttackScenario) -> None:

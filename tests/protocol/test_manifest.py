@@ -30,8 +30,9 @@ TREE = {"kind": "tree", "digest": f"tree:{'0' * 64}", "leaf_size": 2**20}
             {**TREE, "size": 2**30, "listing_size": MAX_LISTING_BYTES},
             {"listing_size": MAX_LISTING_BYTES + 1},
         ),
+        ({**TREE, "size": 1, "listing_size": 1}, {"listing_size": 0}),
     ],
-    ids=["small pieces", "leaves", "pieces", "metadata", "listing"],
+    ids=["small pieces", "leaves", "pieces", "metadata", "listing", "no listing"],
 )
 def test_verify_manifest_enforces_size_limits(
     fields: dict[str, Any], over_limit: dict[str, Any]
