@@ -30,6 +30,7 @@ from gossipcache.errors import (
 )
 from gossipcache.home.config_file import read_config_text
 from gossipcache.home.directory import Home, RunMode, parse_ready_line
+from gossipcache.home.host import find_python
 from gossipcache.home.private_files import open_private_file
 from gossipcache.home.system_node import (
     can_use_system_socket,
@@ -174,7 +175,7 @@ def _spawn_node(
                 "flags": flags,
             }
             child = subprocess.Popen(
-                [sys.executable, "-P", "-m", "gossipcache.daemon", json.dumps(arguments)],
+                [find_python(), "-P", "-m", "gossipcache.daemon", json.dumps(arguments)],
                 stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=log,
                 cwd="/", env=environment,
                 pass_fds=(theirs.fileno(),), start_new_session=True,

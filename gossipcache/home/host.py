@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -55,6 +56,13 @@ class ProcessIdentity(NamedTuple):
 def get_host_name() -> str:
     """Return the name of this host, in a form that is safe in a file name."""
     return re.sub(r"[^a-z0-9._-]", "_", os.uname().nodename.lower())
+
+
+def find_python() -> str:
+    """Return our interpreter. A server that embeds Python puts itself in `sys.executable`."""
+    python = Path(sys.exec_prefix, "bin", "python{}.{}".format(*sys.version_info))
+    is_embedded = not Path(sys.executable or "").name.startswith("python")
+    return str(python) if is_embedded and python.exists() else sys.executable
 
 
 def read_boot_id() -> str:

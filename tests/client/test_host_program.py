@@ -77,3 +77,15 @@ def test_cache_starts_node_when_package_is_only_on_sys_path(tmp_path: Path) -> N
     finally:
         stop = [sys.executable, "-P", "-m", "gossipcache", "node", "stop"]
         subprocess.run(stop, env=environment, check=False)
+
+
+@pytest.mark.slow
+def test_cache_starts_node_when_server_embeds_python(tmp_path: Path) -> None:
+    """uWSGI sets `sys.executable` to its own binary."""
+    program = "import sys, gossipcache; sys.executable = 'false'; gossipcache.Cache().members()"
+    environment = os.environ | {"GOSSIPCACHE_HOME": str(tmp_path / "home")}
+    try:
+        subprocess.run([sys.executable, "-c", program], env=environment, timeout=60, check=True)
+    finally:
+        stop = [sys.executable, "-P", "-m", "gossipcache", "node", "stop"]
+        subprocess.run(stop, env=environment, check=False)
