@@ -375,6 +375,8 @@ class ServerConnection:
         if self._h11.our_state not in (h11.IDLE, h11.SEND_RESPONSE):
             return
         headers = [("content-length", str(len(body))), ("connection", "close")]
+        if status == 503:
+            headers.append(("retry-after", "1"))
         head = build_response_head(status, headers)
         with (
             trio.move_on_after(FINAL_RESPONSE_TIMEOUT_S, shield=True),
