@@ -152,7 +152,7 @@ def _import_tasks(node: NodeProcess, source: Path, count: int) -> None:
                     file.write(os.urandom(TASK_BYTES))
                 files.append((path, f"dataset/part-{number:07}"))
             for result in cache.import_files(files, copies=2):
-                if warnings := result.get().warnings:
+                if warnings := result.warnings:
                     raise RuntimeError(f"cannot fill the cluster: {warnings[0]}")
 
 

@@ -336,7 +336,7 @@ def _delete_prefix(
     if not dry_run:
         if should_prompt and result.deleted:
             names = [format_task_name(task) for task in result.deleted]
-            _confirm(f"Delete {format_truncated_list(names)} from all nodes?")
+            _confirm(client, f"Delete {format_truncated_list(names)} from all nodes?")
         result, error = run_deletion(client, result, options.open_checkouts(), timeout_s)
     verb = "would delete" if dry_run else "deleted"
     lines = [f"{verb} {format_task_name(task)}" for task in result.deleted]
@@ -365,11 +365,14 @@ def _confirm_delete(client: ControlClient, task: TaskQuery) -> None:
     latest = versions[-1]
     if latest.publisher == client.send(StatusRequest()).id:
         return
-    _confirm(f"{task.cid!r} was published by {latest.publisher_name}. Delete it from all nodes?")
+    origin = f"{task.cid!r} was published by {latest.publisher_name}"
+    _confirm(client, f"{origin}. Delete it from all nodes?")
 
 
-def _confirm(prompt: str) -> None:
-    if not click.confirm(escape_control_chars(prompt), err=True):
+def _confirm(client: ControlClient, prompt: str) -> None:
+    with client.deadline.pause():
+        is_confirmed = click.confirm(escape_control_chars(prompt), err=True)
+    if not is_confirmed:
         raise Interrupted("deletion cancelled", "pass --yes to skip the prompt")
 
 
@@ -482,8 +485,7 @@ def _import_batch(
             return [error]
     from gossipcache.client.batches import import_files  # Its thread pool is slow to load.
 
-    results = import_files(client, requests, has_all_options=True)
-    return [result.error or result.get() for result in results]
+    return import_files(client, requests, has_all_options=True)
 
 
 def _print_import_result(

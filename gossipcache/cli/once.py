@@ -98,7 +98,6 @@ def once_command(
             create,
             partial(export, client, request, bar),
             keep_private,
-            timeout_s=timeout_s,
             on_progress=bar,
             may_retry=not is_stream,  # It would be appended to what we have already written.
         )

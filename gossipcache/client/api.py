@@ -7,18 +7,22 @@ the work in the node. Error responses are raised as the matching class in `gossi
 from __future__ import annotations
 
 import json
+import math
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
+from copy import copy
+from threading import Event
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import quote, urlencode
 
 import msgspec
 
+from gossipcache.client.caller_errors import mark_errors, raise_if_callers
+from gossipcache.client.deadline import Deadline
 from gossipcache.client.http import (
-    HUNG_NODE_HINT,
     ConnectionPool,
     HttpConnection,
     HttpResponse,
@@ -83,10 +87,11 @@ OCTET_STREAM_TYPE = "application/octet-stream"
 FRAMED_TYPE = "application/vnd.gossipcache.framed"
 RESPONSE_GRACE_S = 5.0
 """Extra time on top of the node's timeout, so that the node can report the timeout itself."""
-RECONNECT_DELAY_S = 0.5
+MIN_RETRY_DELAY_S, MAX_RETRY_DELAY_S = 0.02, 0.5
 COPY_BUFFER_BYTES = 1024 * 1024
-MAX_SEND_ATTEMPTS = 10
-"""The maximum number of attempts when the node closes connections without reading the request."""
+CONNECTION_SLOT_TIMEOUT_S = 10.0
+"""For how long we try again when the node closes connections without reading the request."""
+_SEND_ACTION = "send a request to the node"
 _UNKNOWN_REQUEST_MESSAGES = (
     "unknown parameter",
     "invalid parameter: object missing",
@@ -102,6 +107,9 @@ class ControlClient:
     `HttpConnection.connect` decides whether it talks to the node that uses `home` or to the
     system-wide node. Clients with the same home directory may share a `pool`. With `consistent`,
     every request for a task sets `TaskQuery.consistent`, and listings require a quorum too.
+
+    Attributes:
+        deadline: Ends every wait of this client; see `with_deadline`.
     """
 
     def __init__(
@@ -111,16 +119,42 @@ class ControlClient:
         self._consistent = consistent
         self._pool = pool or ConnectionPool()
         self._active: list[HttpConnection] = []
-        self.is_aborted = False
+        self._aborted = Event()
+        self.deadline = Deadline()
         self.uses_system_node = False
         """Whether the last call fell back to the system-wide node."""
+
+    def with_deadline(self, deadline: Deadline) -> ControlClient:
+        """Return a client for one call, which may send many requests. `abort` cancels it too.
+
+        The node is told how much time is left for a request, because it knows whom it waits for.
+        Its answer may take `RESPONSE_GRACE_S` longer. A request without a timeout gets no grace.
+        """
+        client = copy(self)
+        client.deadline = deadline
+        return client
+
+    @property
+    def is_aborted(self) -> bool:
+        return self._aborted.is_set()
+
+    def back_off(self, action: str) -> None:
+        """Sleep before another attempt at `action`, for longer as the call gets older.
+
+        Raises `TimedOut` after the deadline, and `Interrupted` after `abort`.
+        """
+        if self.is_aborted:
+            raise Interrupted(f"cannot {action}: the request was cancelled")
+        self.deadline.check(action)
+        delay_s = min(self.deadline.elapsed_s / 20, self.deadline.remaining_s, MAX_RETRY_DELAY_S)
+        time.sleep(max(delay_s, MIN_RETRY_DELAY_S))
 
     def abort(self) -> None:
         """Cancel the calls that are running in other threads.
 
         Those calls, and any later ones, raise `NodeUnreachable`.
         """
-        self.is_aborted = True
+        self._aborted.set()
         for connection in list(self._active):
             connection.shut_down()
 
@@ -130,9 +164,10 @@ class ControlClient:
             return True
         connection = HttpConnection(self.home)
         try:
-            connection.connect(RESPONSE_GRACE_S)
-        except OSError:
+            connection.connect(min(self.deadline.remaining_s, RESPONSE_GRACE_S))
+        except OSError as error:
             connection.close()
+            raise_if_callers(error)
             return False
         self.uses_system_node = connection.uses_system_node
         self._pool.release(connection)
@@ -161,10 +196,9 @@ class ControlClient:
         """Run an operation in the node, and return its result.
 
         Args:
-            timeout_s: The time that the node may take. By default, the request decides.
+            timeout_s: The time that the node may take, if the request has no timeout of its own.
             fds: Descriptors to pass to the node.
         """
-        timeout_s = timeout_s or request.response_timeout_s or None
         with closing(self._start(request, timeout_s=timeout_s, fds=fds)) as response:
             if request.reports_progress:
                 return _decode_result(type(request), response.read_result(on_progress))
@@ -263,7 +297,7 @@ class ControlClient:
         Raises `UsageError` if the path does not exist.
         """
         started = time.monotonic()
-        result = self._send_path(request, on_progress, path_filter)
+        result = self._send_path(request, mark_errors(on_progress), path_filter)
         # The node's time leaves out our scan, which is most of the work for many small files.
         return msgspec.structs.replace(result, seconds=time.monotonic() - started)
 
@@ -325,10 +359,19 @@ class ControlClient:
                 upload.send(part)
             return upload.finish(on_progress)
 
-    def start_upload(self, request: ImportRequest, fds: Sequence[int] = ()) -> Upload:
-        """Start an import whose content the caller sends in parts."""
+    def start_upload(
+        self, request: ImportRequest, fds: Sequence[int] = (), *, is_open_ended: bool = False
+    ) -> Upload:
+        """Start an import whose content the caller sends in parts.
+
+        If it is open-ended, the caller restarts the deadline for each, so the node is given none.
+        """
         headers = {"Content-Type": OCTET_STREAM_TYPE}
-        return Upload(self._start(request, headers, fds=fds, expect_continue=True))
+        return Upload(
+            self._start(
+                request, headers, is_open_ended=is_open_ended, fds=fds, expect_continue=True
+            )
+        )
 
     def run_batch(
         self, batch: Request[None], entries: Sequence[tuple[Request[R], bytes | None]]
@@ -370,9 +413,8 @@ class ControlClient:
                 if not self._consistent or version in self.send(HistoryRequest(task)).versions:
                     return version
             except (Interrupted, NodeUnreachable, EntryNotFound, TimedOut):
-                if self.is_aborted:
-                    raise
-            time.sleep(RECONNECT_DELAY_S)
+                pass
+            self.back_off(f"wait for a new version of {task.cid!r}")
 
     def stream_content(
         self,
@@ -407,11 +449,19 @@ class ControlClient:
         request: Request[Any],
         headers: Mapping[str, str] = MappingProxyType({}),
         content: bytes | None = None,
+        *,
+        is_open_ended: bool = False,
         **options: Any,
     ) -> _ApiResponse:
         """Send `request` to its route. `options` are those of `_send_http`."""
         method, path = request.route.split()
         parameters = self._to_parameters(request)
+        if hasattr(request, "timeout_s") and not is_open_ended:
+            remaining_s = self.deadline.delegate(_SEND_ACTION)
+            if remaining_s is not None:  # In a request, 0 means unlimited.
+                parameters["timeout_s"] = min(remaining_s, request.timeout_s or math.inf)
+            options["timeout_s"] = options.get("timeout_s") or request.timeout_s
+            options["grace_s"] = RESPONSE_GRACE_S
         if "{name}" in path:
             path = path.format(name=quote(parameters.pop("name"), safe=""))
         try:
@@ -430,19 +480,27 @@ class ControlClient:
         headers: Mapping[str, str] = MappingProxyType({}),
         *,
         timeout_s: float | None = None,
+        grace_s: float = 0.0,
         fds: Sequence[int] = (),
         expect_continue: bool = False,
     ) -> _ApiResponse:
         """Send a request, retrying on stale connections, and raise if the response is an error.
 
-        A mapping in `body` is sent as JSON. For `expect_continue`, see `Upload`.
+        A mapping in `body` is sent as JSON. For `expect_continue`, see `Upload`. The response may
+        end `grace_s` after the deadline of the client.
         """
         if isinstance(body, Mapping):
             body, headers = json.dumps(body).encode(), {"Content-Type": JSON_TYPE}
-        socket_timeout_s = None if timeout_s is None else timeout_s + RESPONSE_GRACE_S
+        own_deadline = Deadline(timeout_s + RESPONSE_GRACE_S if timeout_s else None)
+
+        def get_remaining_s() -> float:
+            return min(own_deadline.remaining_s, self.deadline.remaining_s + grace_s)
+
         target = _build_request_target(path, query)
-        for _ in range(MAX_SEND_ATTEMPTS):
-            connection = self._pool.acquire() or self._open_connection(socket_timeout_s)
+        retry_until = time.monotonic() + CONNECTION_SLOT_TIMEOUT_S
+        self.deadline.check(_SEND_ACTION)
+        while time.monotonic() < retry_until:
+            connection = self._pool.acquire() or self._open_connection()
             self._active.append(connection)
             self.uses_system_node = connection.uses_system_node
             try:
@@ -454,11 +512,11 @@ class ControlClient:
                         target,
                         body,
                         headers,
-                        socket_timeout_s,
+                        get_remaining_s,
                         fds=fds,
                         expect_continue=expect_continue,
                     )
-            except StaleConnection:  # The node evicted this idle connection.
+            except StaleConnection:  # The node evicted this connection, or has no room for it.
                 self._release_connection(connection, reusable=False)
             except BaseException:
                 self._release_connection(connection, reusable=False)
@@ -472,7 +530,10 @@ class ControlClient:
                 raise NodeUnreachable(
                     f"unexpected HTTP status from the node: {http_response.status}"
                 )
-        raise Busy("cannot send the request: the node has too many client connections")
+            self.back_off(_SEND_ACTION)
+        raise Busy(
+            f"cannot {_SEND_ACTION}: it has too many connections", "make fewer calls at once"
+        )
 
     def _release_connection(self, connection: HttpConnection, reusable: bool) -> None:
         if connection in self._active:
@@ -482,18 +543,18 @@ class ControlClient:
         else:
             connection.close()
 
-    def _open_connection(self, timeout_s: float | None) -> HttpConnection:
+    def _open_connection(self) -> HttpConnection:
         connection = HttpConnection(self.home)
         try:
-            self._connect(connection, timeout_s)
+            self._connect(connection)
         except BaseException:
             connection.close()
             raise
         return connection
 
-    def _connect(self, connection: HttpConnection, timeout_s: float | None) -> None:
+    def _connect(self, connection: HttpConnection) -> None:
         try:
-            connection.connect(timeout_s)
+            connection.connect(min(self.deadline.remaining_s, CONNECTION_SLOT_TIMEOUT_S))
         except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError) as error:
             self.home.check_not_used_by_other_host()
             raise explain_missing_node(self.home) from error
@@ -503,6 +564,8 @@ class ControlClient:
                 "use `home` to choose a directory that you own",
             ) from error
         except OSError as error:
+            raise_if_callers(error)
+            self.deadline.check(_SEND_ACTION)
             raise NodeUnreachable(
                 f"cannot connect to the node in {self.home.path}: {error.strerror or error}"
             ) from error
@@ -510,12 +573,12 @@ class ControlClient:
 
 @contextmanager
 def _map_connection_errors() -> Iterator[None]:
-    """Translate socket and HTTP errors into `TimedOut` and `NodeUnreachable`."""
+    """Translate socket and HTTP errors into `ConnectionLost`."""
     try:
         yield
-    except TimeoutError as error:
-        raise TimedOut("timed out waiting for the node to respond", HUNG_NODE_HINT) from error
-    except (OSError, MalformedResponse, ValueError) as error:
+    except (OSError, MalformedResponse) as error:
+        if isinstance(error, OSError):
+            raise_if_callers(error)
         raise ConnectionLost(
             "lost the connection to the node",
             "run 'gossipcache node logs'",
@@ -618,7 +681,8 @@ class _ApiResponse:
 
     def finish(self) -> None:
         """Consume the end of the response, so that the connection can be reused."""
-        with suppress(OSError, MalformedResponse):  # We already have the result.
+        # We already have the result.
+        with suppress(ConnectionLost, TimedOut), _map_connection_errors():
             self._response.finish()
 
     def close(self) -> None:

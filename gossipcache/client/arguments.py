@@ -6,15 +6,13 @@ import io
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import PurePath
-from typing import IO, TYPE_CHECKING, Any, Generic, TypeVar, Union
+from typing import IO, TYPE_CHECKING, Any, Union
 
 from gossipcache.client.export.command import build_export_request
 from gossipcache.client.sources import choose_name
-from gossipcache.errors import GossipcacheError, UsageError, WrongType
+from gossipcache.errors import UsageError, WrongType
 from gossipcache.home.directory import absolute_path
-from gossipcache.model.results import ExportResult, ImportResult
 from gossipcache.requests import ExportRequest, ImportRequest, TaskQuery
 
 if TYPE_CHECKING:
@@ -26,13 +24,9 @@ AnyContent = Union["ReadableBuffer", IO[bytes], Iterable["ReadableBuffer"]]
 CHUNK_BYTES = 2**20
 """The size of file reads, and the target size when coalescing small chunks."""
 COALESCE_BELOW_BYTES = 64 * 1024
-MAX_PENDING_REQUESTS = 10_000
-"""The most requests that `import_files` and `export_files` hold in memory at a time."""
 
 _BINARY_MODE_HINT = 'open the file with mode "rb"'
 
-T = TypeVar("T")
-R = TypeVar("R", ImportResult, ExportResult)
 Importable = AnyPath | tuple[AnyPath, str]
 """A path, or a (path, name) pair."""
 Exportable = tuple[str, AnyPath]
@@ -121,7 +115,7 @@ def require_byte_view(chunk: object) -> memoryview:
     if view is None:
         raise WrongType(
             f"invalid chunk: expected bytes, not {type(chunk).__name__}",
-            "pass an iterable of buffers",
+            "pass buffers, and encode text first",
         )
     return view
 
@@ -186,50 +180,47 @@ def _coalesce_chunks(chunks: Iterable[memoryview]) -> Iterator[ReadableBuffer]:
     yield pending
 
 
-@dataclass(frozen=True, slots=True)
-class BatchResult(Generic[R]):
-    """The outcome of one file in `import_files` or `export_files`: a result or an error."""
-
-    path: PurePath
-    """The absolute path of the file."""
-    result: R | None
-    error: GossipcacheError | None
-
-    def get(self) -> R:
-        """Return the result, or raise the error."""
-        if self.error is not None:
-            raise self.error
-        assert self.result is not None
-        return self.result
-
-
 def to_import_requests(
     files: Iterable[Importable], *, by_digest: bool, **options: Any
-) -> Iterator[ImportRequest]:
-    """Lazily convert the items passed to `Cache.import_files` to requests with `options`."""
+) -> list[ImportRequest]:
+    """Convert the items passed to `Cache.import_files` to requests with `options`."""
+    _check_is_list(files)
+    imports = []
     for file in files:
         if isinstance(file, tuple):
-            yield ImportRequest(to_absolute_path(file[0]), file[1], **options)
+            imports.append(ImportRequest(to_absolute_path(file[0]), file[1], **options))
         else:
             path = to_absolute_path(file)
-            yield ImportRequest(path, choose_name(path, None, by_digest=by_digest), **options)
+            name = choose_name(path, None, by_digest=by_digest)
+            imports.append(ImportRequest(path, name, **options))
+    paths_by_name = {item.cid: item.path for item in imports}
+    for item in imports:
+        if item.replace and item.cid and paths_by_name[item.cid] != item.path:
+            raise UsageError(
+                f"cannot import {item.path}: another of the files is also named {item.cid!r}",
+                "pass (path, name) pairs",
+            )
+    return imports
 
 
 def to_export_requests(
     entries: Iterable[Exportable], tag: str, **options: Any
-) -> Iterator[ExportRequest]:
-    """Lazily convert the items passed to `Cache.export_files` to requests with `options`."""
-    for name, path in entries:
-        yield build_export_request(TaskQuery(name, tag), to_output_path(path), **options)
+) -> list[ExportRequest]:
+    """Convert the items passed to `Cache.export_files` to requests with `options`."""
+    _check_is_list(entries)
+    return [
+        build_export_request(TaskQuery(name, tag), to_output_path(path), **options)
+        for name, path in entries
+    ]
 
 
-def split_into_batches(items: Iterable[T]) -> Iterator[list[T]]:
-    """Lazily split `items` into lists of at most `MAX_PENDING_REQUESTS`."""
-    batch: list[T] = []
-    for item in items:
-        batch.append(item)
-        if len(batch) == MAX_PENDING_REQUESTS:
-            yield batch
-            batch = []
-    if batch:
-        yield batch
+def _check_is_list(items: object) -> None:
+    # The first item of "/data" would be "/", and a mapping would lose its values.
+    if isinstance(items, str | os.PathLike | Mapping):
+        raise WrongType(f"invalid batch: expected a list, not {type(items).__name__}")
+
+
+def check_ttl(ttl_s: float | None) -> None:
+    """Raise `UsageError` for 0, which the node would take for "never"."""
+    if ttl_s == 0:
+        raise UsageError("invalid ttl_s: 0", "pass more than 0, or None to keep the entry")

@@ -3,33 +3,33 @@
 from __future__ import annotations
 
 import io
+import math
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+import resource
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial, wraps
 from pathlib import Path, PurePath
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeVar, overload
 
-from anyio import CapacityLimiter, from_thread, get_cancelled_exc_class, to_thread
+from anyio import (
+    CapacityLimiter,
+    Semaphore,
+    from_thread,
+    get_cancelled_exc_class,
+    move_on_after,
+    to_thread,
+)
 from anyio.lowlevel import RunVar
 
-from gossipcache.client.api import ControlClient
-from gossipcache.client.arguments import (
-    AnyPath,
-    BatchResult,
-    Exportable,
-    Importable,
-    split_into_batches,
-    to_export_requests,
-    to_import_requests,
-)
-from gossipcache.client.batches import export_files, import_files
+from gossipcache.client.arguments import AnyPath
 from gossipcache.client.cache import Cache
+from gossipcache.client.deadline import Deadline
 from gossipcache.client.file import EntryWriter
+from gossipcache.errors import UsageError
 from gossipcache.model.results import (
     ClusterEntry,
     EntryVersion,
-    ExportResult,
     ImportResult,
     LocalEntry,
     ProgressCallback,
@@ -41,19 +41,28 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 R = TypeVar("R")
-T = TypeVar("T")
 
-MAX_CONCURRENT_CALLS = 40
-"""Each call occupies a worker thread. Further calls wait."""
+MAX_CONCURRENT_CALLS = 1000
+"""Each call takes a thread and a connection. A node accepts slightly more connections."""
+CALL_DESCRIPTORS, FILE_CALL_DESCRIPTORS = 2, 25
+"""How much of the process's limit on descriptors we allow for a call of each kind.
 
-_thread_limiter: RunVar[CapacityLimiter] = RunVar("gossipcache")
-"""One per event loop. We avoid the default limiter because an embedded node needs its threads."""
+A call needs one, or about ten if it works on files. The rest is left for the other kind, and for
+the program.
+"""
+_WRITE_HINT = "build the text first, and then await file.write(text.encode())"
+
+_call_slots: RunVar[dict[int, Semaphore]] = RunVar("gossipcache")
+"""For each event loop, by the allowance of descriptors."""
 
 
 def _make_async(
-    sync_method: Callable[Concatenate[Cache, P], R],
+    sync_method: Callable[Concatenate[Cache, P], R], descriptors: int = CALL_DESCRIPTORS
 ) -> Callable[Concatenate[AsyncCache, P], Coroutine[Any, Any, R]]:
-    """Wrap a `Cache` method so that it runs in a worker thread."""
+    """Wrap a `Cache` method so that it runs in a worker thread.
+
+    Calls wait for each other only if the process would otherwise run out of descriptors or threads.
+    """
 
     @wraps(sync_method)
     async def method(self: AsyncCache, /, *args: P.args, **options: P.kwargs) -> R:
@@ -61,9 +70,30 @@ def _make_async(
         progress = keywords.get("progress")
         if progress is not None:
             keywords["progress"] = partial(from_thread.run_sync, progress)
-        return await self._run_in_thread(lambda cache: sync_method(cache, *args, **options))
+        slots, deadline = _get_call_slots(descriptors), Deadline(keywords.get("timeout_s"))
+        action = f"start {sync_method.__name__}()"
+        while True:
+            with move_on_after(deadline.remaining_s):
+                await slots.acquire()
+                break
+            deadline.check(action)
+        try:
+            keywords["timeout_s"] = deadline.delegate(action)
+            return await self._run_in_thread(lambda cache: sync_method(cache, *args, **options))
+        finally:
+            slots.release()
 
     return method
+
+
+def _get_call_slots(descriptors: int) -> Semaphore:
+    slots = _call_slots.get({})
+    if descriptors not in slots:
+        limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        count = math.ceil(limit / descriptors)
+        slots[descriptors] = Semaphore(min(count, MAX_CONCURRENT_CALLS))
+        _call_slots.set(slots)
+    return slots[descriptors]
 
 
 class AsyncCache:
@@ -95,12 +125,14 @@ class AsyncCache:
     def __repr__(self) -> str:
         return f"Async{self._cache!r}"
 
-    import_file = _make_async(Cache.import_file)
+    import_file = _make_async(Cache.import_file, FILE_CALL_DESCRIPTORS)
+    import_files = _make_async(Cache.import_files, FILE_CALL_DESCRIPTORS)
     import_bytes = _make_async(Cache.import_bytes)
-    get = _make_async(Cache.get)
+    get = _make_async(Cache.get, FILE_CALL_DESCRIPTORS)
     read = _make_async(Cache.read)
     files = _make_async(Cache.files)
-    export = _make_async(Cache.export)
+    export = _make_async(Cache.export, FILE_CALL_DESCRIPTORS)
+    export_files = _make_async(Cache.export_files, FILE_CALL_DESCRIPTORS)
     exists = _make_async(Cache.exists)
     stat = _make_async(Cache.stat)
     history = _make_async(Cache.history)
@@ -120,15 +152,21 @@ class AsyncCache:
 
     @overload
     async def list(
-        self, prefix: str = "", *, local: Literal[False] = False
+        self, prefix: str = "", *, local: Literal[False] = False, timeout_s: float | None = None
     ) -> tuple[ClusterEntry, ...]: ...
 
     @overload
-    async def list(self, prefix: str = "", *, local: Literal[True]) -> tuple[LocalEntry, ...]: ...
+    async def list(
+        self, prefix: str = "", *, local: Literal[True], timeout_s: float | None = None
+    ) -> tuple[LocalEntry, ...]: ...
 
-    async def list(self, prefix: str = "", *, local: Any = False) -> Any:
+    async def list(
+        self, prefix: str = "", *, local: Any = False, timeout_s: float | None = None
+    ) -> Any:
         """List the entries of the cluster or of this node; see `Cache.list`."""
-        return await self._run_in_thread(lambda cache: cache.list(prefix, local=local))
+        return await self._run_in_thread(
+            lambda cache: cache.list(prefix, local=local, timeout_s=timeout_s)
+        )
 
     async def get_or_create(
         self,
@@ -157,8 +195,7 @@ class AsyncCache:
                 progress=progress and (lambda event: from_thread.run_sync(progress, event)),
             )
             try:
-                # Waiting callers must not occupy the threads that `create` may need.
-                return await _call_in_thread(cache, call, CapacityLimiter(1))
+                return await _call_in_thread(cache, call)
             except Exception as error:
                 failure = error  # The portal would wrap it in an exception group.
         raise failure
@@ -175,6 +212,7 @@ class AsyncCache:
         digest: str | None = None,
         publisher: str | None = None,
         version: Version | None = None,
+        timeout_s: float | None = None,
     ) -> AbstractAsyncContextManager[AsyncEntryFile]: ...
 
     @overload
@@ -189,63 +227,43 @@ class AsyncCache:
         no_wait: bool = False,
         pin: bool = False,
         if_digest: str | None = None,
+        timeout_s: float | None = None,
     ) -> AbstractAsyncContextManager[AsyncEntryFile]: ...
 
     @asynccontextmanager
     async def open(
-        self, name: str, mode: Literal["rb", "wb", "xb"] = "rb", *, tag: str = "", **options: Any
+        self,
+        name: str,
+        mode: Literal["rb", "wb", "xb"] = "rb",
+        *,
+        tag: str = "",
+        timeout_s: float | None = None,
+        **options: Any,
     ) -> AsyncIterator[AsyncEntryFile]:
         """Open an entry for the duration of an `async with` block; see `Cache.open`.
 
-        A cancelled write publishes nothing. The file is unusable after a cancelled call.
+        A write that is cancelled or not awaited publishes nothing. The file is unusable after a
+        cancelled call.
         """
         cache = self._cache._clone()
-        file = await _call_in_thread(cache, lambda: cache.open(name, mode, tag=tag, **options))
+        file = await _call_in_thread(
+            cache, lambda: cache.open(name, mode, tag=tag, timeout_s=timeout_s, **options)
+        )
         try:
-            yield AsyncEntryFile(cache, file)
+            async_file = AsyncEntryFile(cache, file)
+            yield async_file
+            if async_file._unawaited_write_count:  # As after `json.dump(value, file)`.
+                raise UsageError(f"cannot import {name!r}: a write was not awaited", _WRITE_HINT)
             await _call_in_thread(cache, lambda: file.__exit__(None, None, None))
         finally:
             if isinstance(file, EntryWriter):
                 file.discard()
 
-    def watch(self, name: str, tag: str = "") -> AsyncIterator[EntryVersion]:
+    def watch(
+        self, name: str, tag: str = "", *, timeout_s: float | None = None
+    ) -> AsyncIterator[EntryVersion]:
         """Return an async iterator over the versions of an entry; see `Cache.watch`."""
-        return _VersionIterator(self, TaskQuery(name, tag))
-
-    async def import_files(
-        self,
-        files: Iterable[Importable],
-        *,
-        tag: str = "",
-        by_digest: bool = False,
-        copies: int | None = None,
-        replace: bool = False,
-    ) -> AsyncIterator[BatchResult[ImportResult]]:
-        """Import many files, yielding the outcome of each; see `Cache.import_files`."""
-        imports = to_import_requests(
-            files, tag=tag, by_digest=by_digest, copies=copies, replace=replace
-        )
-        for batch in split_into_batches(imports):
-            for result in await self._run_in_thread(partial(_run_batch, import_files, batch)):
-                yield result
-
-    async def export_files(
-        self,
-        entries: Iterable[Exportable],
-        *,
-        tag: str = "",
-        overwrite: bool = False,
-        delete: bool = False,
-        force: bool = False,
-        sync: bool = False,
-    ) -> AsyncIterator[BatchResult[ExportResult]]:
-        """Export many entries, yielding the outcome of each; see `Cache.export_files`."""
-        requests = to_export_requests(
-            entries, tag, overwrite=overwrite, delete=delete, force=force, sync=sync
-        )
-        for batch in split_into_batches(requests):
-            for result in await self._run_in_thread(partial(_run_batch, export_files, batch)):
-                yield result
+        return _VersionIterator(self, TaskQuery(name, tag), timeout_s)
 
     async def _run_in_thread(self, work: Callable[[Cache], R]) -> R:
         cache = self._cache._clone()
@@ -257,6 +275,7 @@ class AsyncEntryFile:
 
     def __init__(self, cache: Cache, file: io.BufferedIOBase) -> None:
         self._cache, self._file = cache, file
+        self._unawaited_write_count = 0
 
     @property
     def result(self) -> ImportResult | None:
@@ -267,8 +286,13 @@ class AsyncEntryFile:
         """Read up to `count` bytes, or the rest of the file."""
         return await _call_in_thread(self._cache, partial(self._file.read, count))
 
-    async def write(self, data: ReadableBuffer) -> int:
-        """Append all of `data`, and return its size in bytes."""
+    def write(self, data: ReadableBuffer) -> Coroutine[Any, Any, int]:
+        """Append all of `data`, and return its size in bytes. This must be awaited."""
+        self._unawaited_write_count += 1
+        return self._write(data)
+
+    async def _write(self, data: ReadableBuffer) -> int:
+        self._unawaited_write_count -= 1
         return await _call_in_thread(self._cache, partial(self._file.write, data))
 
     async def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
@@ -280,18 +304,12 @@ class AsyncEntryFile:
         return await _call_in_thread(self._cache, self._file.tell)
 
 
-async def _call_in_thread(
-    cache: Cache, work: Callable[[], R], limiter: CapacityLimiter | None = None
-) -> R:
+async def _call_in_thread(cache: Cache, work: Callable[[], R]) -> R:
     """Run `work`, which uses `cache`, in a worker thread.
 
     On cancellation we shut down its connections, which stops both the node's work and the thread.
     """
-    try:
-        limiter = limiter or _thread_limiter.get()
-    except LookupError:
-        limiter = CapacityLimiter(MAX_CONCURRENT_CALLS)
-        _thread_limiter.set(limiter)
+    limiter = CapacityLimiter(1)  # The default one would make unrelated calls wait for each other.
     try:
         return await to_thread.run_sync(work, abandon_on_cancel=True, limiter=limiter)
     except get_cancelled_exc_class():
@@ -305,18 +323,14 @@ class _VersionIterator(AsyncIterator[EntryVersion]):
     This is a class because Trio warns about abandoned async generators.
     """
 
-    def __init__(self, cache: AsyncCache, task: TaskQuery) -> None:
-        self._cache, self._task = cache, task
+    def __init__(self, cache: AsyncCache, task: TaskQuery, timeout_s: float | None) -> None:
+        self._cache, self._task, self._timeout_s = cache, task, timeout_s
         self._last: EntryVersion | None = None
 
     async def __anext__(self) -> EntryVersion:
         task, last = self._task, self._last
         version = await self._cache._run_in_thread(
-            lambda cache: cache._wait_for_version(task, last)
+            lambda cache: cache._wait_for_version(task, last, self._timeout_s)
         )
         self._last = version
         return version
-
-
-def _run_batch(operation: Callable[[ControlClient, list[T]], R], batch: list[T], cache: Cache) -> R:
-    return operation(cache._ensure_node(), batch)

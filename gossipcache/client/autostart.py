@@ -10,7 +10,9 @@ from __future__ import annotations
 import errno
 import gc
 import json
+import math
 import os
+import select
 import socket
 import sys
 import time
@@ -20,6 +22,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 from gossipcache.client.api import ControlClient
+from gossipcache.client.deadline import Deadline
 from gossipcache.client.warnings import warning_handler
 from gossipcache.errors import (
     GossipcacheError,
@@ -124,10 +127,12 @@ def freeze_gc_after_imports() -> Iterator[None]:
         gc.enable()
 
 
-def start_background_node(home: Home, mode: RunMode, flags: dict[str, object]) -> str:
+def start_background_node(
+    home: Home, mode: RunMode, flags: dict[str, object], timeout_s: float = math.inf
+) -> str:
     """Start a node in the background, through systemd if it is enabled, and return its ready line.
 
-    If the node fails to start, its error is raised here.
+    If the node fails to start, its error is raised here. After `TimedOut`, it goes on starting.
     """
     from gossipcache.client.user_service import UserService
 
@@ -141,11 +146,11 @@ def start_background_node(home: Home, mode: RunMode, flags: dict[str, object]) -
         if mode != "auto":
             service.reconfigure(environment)
         # Nor may it end the retries of a boot, which can be waiting for an address.
-        report = json.loads(service.start(flags, may_retry=mode == "auto"))
+        report = json.loads(service.start(flags, may_retry=mode == "auto", timeout_s=timeout_s))
     else:
         if service.is_enabled():
             warning_handler.get()("cannot reach systemd, so nothing restarts a crashed node")
-        report = json.loads(_spawn_node(home, mode, flags, environment))
+        report = json.loads(_spawn_node(home, mode, flags, environment, timeout_s))
     if "code" in report:
         raise from_code(report["code"], report["message"], report["hint"])
     if settings.has_cluster_address and not home.credentials_path.exists():
@@ -155,7 +160,11 @@ def start_background_node(home: Home, mode: RunMode, flags: dict[str, object]) -
 
 
 def _spawn_node(
-    home: Home, mode: RunMode, flags: dict[str, object], environment: Mapping[str, str]
+    home: Home,
+    mode: RunMode,
+    flags: dict[str, object],
+    environment: Mapping[str, str],
+    timeout_s: float,
 ) -> bytes:
     """Start the node's process, and return its startup report."""
     import subprocess
@@ -180,7 +189,7 @@ def _spawn_node(
                 cwd="/", env=environment,
                 pass_fds=(theirs.fileno(),), start_new_session=True,
             )  # fmt: skip
-        report = _read_startup_report(ours)
+        report = _read_startup_report(ours, Deadline(min(timeout_s, START_TIMEOUT_S)))
     child.wait()  # It exits as soon as it has forked the real node.
     if report:
         return report
@@ -238,14 +247,14 @@ def ensure_node_listening(
     if not start or not can_autostart(home):
         raise explain_missing_node(home)
     home.prepare()
-    with home.lock_startup():
+    with home.lock_startup(client.deadline.remaining_s):
         if client.is_node_listening():
             return client
         if home.is_member() or read_settings(home, {}).has_listeners:
             announce(f"starting the node in {home.path}")
         else:
             announce(f"starting a node for this user only in {home.path} (no network port)")
-        start_background_node(home, "auto", {})
+        start_background_node(home, "auto", {}, client.deadline.remaining_s)
     return client
 
 
@@ -271,7 +280,7 @@ def wait_for_starting_node(client: ControlClient) -> bool:
         if client.is_node_listening():
             return True
         client.home.check_not_used_by_other_host()
-        time.sleep(0.02)
+        client.back_off("wait for the node to start")
 
 
 def wait_until_listening(client: ControlClient, timeout_s: float) -> None:
@@ -332,19 +341,15 @@ def build_python_path(environment: Mapping[str, str]) -> str:
     return os.pathsep.join(filter(None, paths))
 
 
-def _read_startup_report(report: socket.socket) -> bytes:
+def _read_startup_report(report: socket.socket, deadline: Deadline) -> bytes:
     """Read the new node's startup report, which is empty if the node exited without sending it."""
     data = b""
-    deadline = time.monotonic() + START_TIMEOUT_S
+    poller = select.poll()
+    poller.register(report, select.POLLIN)
     while len(data) < MAX_STARTUP_REPORT_BYTES:
-        report.settimeout(max(0.001, deadline - time.monotonic()))
-        try:
-            part = report.recv(MAX_STARTUP_REPORT_BYTES)
-        except TimeoutError:
-            raise TimedOut(
-                "timed out waiting for the node to start",
-                "run 'gossipcache node logs'",
-            ) from None
+        if not poller.poll(1000 * max(0, deadline.remaining_s)):
+            raise TimedOut("timed out waiting for the node to start", "run 'gossipcache node logs'")
+        part = report.recv(MAX_STARTUP_REPORT_BYTES)
         if not part:
             break
         data += part

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import io
 import logging
 import os
@@ -18,6 +19,7 @@ from gossipcache.client.api import (
     Upload,
 )
 from gossipcache.client.arguments import require_byte_view
+from gossipcache.client.deadline import Deadline
 from gossipcache.client.sources import add_file_attributes
 from gossipcache.errors import GossipcacheError, Interrupted
 from gossipcache.model.ids import is_sha256_cid
@@ -32,6 +34,8 @@ MAX_READAHEAD_BYTES = 8 * 2**20
 OFFSET_PAST_END = 2**62
 """A range that starts here returns a task's size and blob id without downloading any content."""
 WRITE_BUFFER_BYTES = 2**20
+MAX_SEND_BYTES = 16 * 2**20
+"""A larger write is split, because a timeout limits each wait rather than the whole write."""
 
 _log = logging.getLogger("gossipcache.client")
 
@@ -47,6 +51,8 @@ def read_range(
     with client.stream_content(request, start=start, stop=stop) as content:
         for part in content:
             write(part)
+            if request.is_timeout_per_frame:
+                client.deadline.restart()
         return content.finish()
 
 
@@ -55,7 +61,7 @@ class EntryFile(io.RawIOBase):
 
     A large read is a single request. Small reads are served from a readahead window that grows
     while access is sequential. `find_node` is called for each request because an idle node may
-    have exited.
+    have exited. Its clients have `deadline`, which starts afresh with each wait.
 
     Once the window is at its limit and the node has all content, one request streams the rest of
     the file. Only then is a connection held between reads, and the node may close it at any time.
@@ -64,12 +70,15 @@ class EntryFile(io.RawIOBase):
     is sparse, reading every byte in order checks it before the last bytes are returned.
     """
 
-    def __init__(self, find_node: Callable[[], ControlClient], request: ContentRequest) -> None:
+    def __init__(
+        self, find_node: Callable[[], ControlClient], deadline: Deadline, request: ContentRequest
+    ) -> None:
         super().__init__()
         self._stream: ContentStream | None = None
         """The content that follows the window."""
         self._find_node = find_node
-        self._request = request
+        self._deadline = deadline
+        self._request = replace(request, is_timeout_per_frame=True)
         self._offset = 0
         self._window = memoryview(b"")
         self._window_start = 0
@@ -122,6 +131,7 @@ class EntryFile(io.RawIOBase):
         count = max(0, min(len(view), self._size - self._offset))
         if not count:
             return 0
+        self._deadline.restart()
         is_in_window = 0 <= self._offset - self._window_start < len(self._window)
         if not (is_in_window or self._try_advance_stream()):
             is_sequential = self._offset > 0 and self._offset == self._last_request_end
@@ -139,6 +149,7 @@ class EntryFile(io.RawIOBase):
         """Read from the current position to the end."""
         buffer = io.BytesIO()  # getvalue() does not copy the data.
         if self._offset < self._size:
+            self._deadline.restart()
             self._request_range(buffer.write, self._offset, None)
             self._advance_offset(buffer.tell())
         return buffer.getvalue()
@@ -233,6 +244,7 @@ class EntryWriter(io.BufferedIOBase):
     def __init__(
         self,
         find_node: Callable[[], ControlClient],
+        deadline: Deadline,
         request: ImportRequest,
         *,
         autocommit: bool = True,
@@ -240,13 +252,16 @@ class EntryWriter(io.BufferedIOBase):
         super().__init__()
         self.result: ImportResult | None = None
         self._find_node = find_node
+        self._deadline = deadline
         self._request = request
         self._autocommit = autocommit
         self._upload: Upload | None = None
         self._buffer = bytearray()
         self._size = 0
         self._is_finished = False
-        self._is_abandoned = False
+        self._may_have_wrapper = False
+        self._is_wrapper_collected = False
+        self._is_loss_unreported = False
         self._has_failed = False
         self._error_at_open = sys.exc_info()[1]
 
@@ -258,6 +273,11 @@ class EntryWriter(io.BufferedIOBase):
     def record_mode(self, mode: int) -> None:
         """Take the executable and private bits from `mode`. Call this before the first write."""
         self._request = add_file_attributes(self._request, mode, 0)
+
+    def readable(self) -> bool:
+        """Return False. An `io.TextIOWrapper` asks this when it is created."""
+        self._may_have_wrapper = True
+        return False
 
     def writable(self) -> bool:
         """Return True, because the file is always writable."""
@@ -275,7 +295,8 @@ class EntryWriter(io.BufferedIOBase):
         if len(self._buffer) + len(view) < WRITE_BUFFER_BYTES:
             self._buffer += view
         else:
-            self._send(view)
+            for start in range(0, len(view), MAX_SEND_BYTES):
+                self._send(view[start : start + MAX_SEND_BYTES])
         self._size += len(view)
         return len(view)
 
@@ -286,26 +307,34 @@ class EntryWriter(io.BufferedIOBase):
         ended their `with` block, so we inspect `sys.exc_info()`.
         """
         error = sys.exc_info()[1]
-        if not self.closed and error is not None and error is not self._error_at_open:
+        if self._is_wrapper_collected:
+            self._is_wrapper_collected = False
+        elif error is None or error is self._error_at_open:
+            self._finish()
+        elif not self.closed:
             # Closing the file inside an `except` block looks the same, but then the exception may
             # never reach the user, so we log it.
             _log.warning("not importing %r because of an exception: %r", self._request.cid, error)
-        else:
-            error = None
-        self._close(error)
+            self.discard()
+            self._is_loss_unreported = True
 
     def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
-        self._close(error)
+        if error is None:
+            self._prepare_end_of_block()
+            self._finish()
+        else:
+            self.discard()
 
     def __del__(self) -> None:
         self.discard()  # The base class would call `close`, and publish a truncated file.
 
     def _dealloc_warn(self, _wrapper: object) -> None:
-        """Make `close` discard the content.
+        """Make the next `close` do nothing.
 
         The `io` wrappers call this when they are collected unclosed, and then flush and close us.
+        Whoever holds this file still decides, by closing it or by leaving its `with` block.
         """
-        self._is_abandoned = True
+        self._is_wrapper_collected = True
 
     def commit(self) -> None:
         """Publish the content, unless it has been discarded."""
@@ -319,15 +348,29 @@ class EntryWriter(io.BufferedIOBase):
     def discard(self) -> None:
         """Close the file without publishing it."""
         self._is_finished, self._error_at_open = True, None
+        self._is_loss_unreported = False
         self._buffer = bytearray()
         if self._upload is not None:
             self._upload.close()
         super().close()
 
-    def _close(self, error: BaseException | None) -> None:
-        if error is not None or self._is_abandoned:
-            self.discard()
-        elif self._autocommit:
+    def _prepare_end_of_block(self) -> None:
+        """Collect buffered text, or raise `Interrupted` if `close` has discarded the content."""
+        # A wrapper that the caller still holds may have all of the text. We would replace the
+        # entry with an empty one. Only a search of the heap finds the wrapper.
+        if self._may_have_wrapper and not self.closed:
+            for referrer in gc.get_referrers(self):
+                if isinstance(referrer, io.TextIOWrapper):
+                    referrer.flush()
+        if self._is_loss_unreported:
+            self._is_loss_unreported = False
+            raise Interrupted(
+                f"cannot import {self._request.cid!r}: it was closed during an exception",
+                "write it again",
+            )
+
+    def _finish(self) -> None:
+        if self._autocommit:
             self.commit()
         else:
             super().close()
@@ -339,8 +382,9 @@ class EntryWriter(io.BufferedIOBase):
                 f"cannot import {self._request.cid!r}: an earlier write failed", "write it again"
             )
         self._has_failed = True  # After any exception, we cannot tell how much was sent.
+        self._deadline.restart()
         if self._upload is None:
-            self._upload = self._find_node().start_upload(self._request)
+            self._upload = self._find_node().start_upload(self._request, is_open_ended=True)
         self._upload.send(self._buffer)
         self._upload.send(data)
         self._buffer, self._has_failed = bytearray(), False

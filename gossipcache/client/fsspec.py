@@ -11,6 +11,7 @@ import io
 import os
 import re
 import shutil
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache
@@ -25,6 +26,7 @@ from fsspec.utils import other_paths, stringify_path
 from msgspec.structs import replace
 
 from gossipcache.client.cache import Cache
+from gossipcache.client.deadline import Deadline
 from gossipcache.client.file import EntryWriter
 from gossipcache.client.prefix_delete import require_complete
 from gossipcache.client.warnings import warning_handler
@@ -454,7 +456,10 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         """Return the children that a directory task gives the path `name`, if any does."""
         with suppress(FileNotFoundError), _translate_errors(name):
             # Unlike `stat` and `files`, this needs no reachable copy of a single file.
-            if self._cache._send(ResolveRequest(TaskQuery(name, tag))).kind == "tree":
+            if (
+                self._cache._start_call(None).send(ResolveRequest(TaskQuery(name, tag))).kind
+                == "tree"
+            ):
                 return {file.path.partition("/")[0] for file in self._cache.files(name, tag)}
         return set()
 
@@ -542,6 +547,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
             return self._cache._open_writer(
                 name,
                 tag,
+                Deadline(),
                 is_exclusive=is_exclusive,
                 copies=self._copies,
                 autocommit=autocommit,
@@ -571,7 +577,8 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
             return self._cache.stat(name, tag)
 
     def _list_tasks(self, prefix: str) -> tuple[ClusterEntry, ...]:
-        return require_complete(self._cache._ensure_node().list_cluster_tasks(prefix), prefix)
+        listing = self._cache._start_call(None).list_cluster_tasks(prefix)
+        return require_complete(listing, prefix)
 
     def _list_tasks_under(self, name: str, tag: str) -> dict[str, ClusterEntry]:
         """Return the entries whose names start with `name/`, by relative name."""
@@ -609,6 +616,12 @@ class _FileWriter(EntryWriter):
     def write(self, buffer: ReadableBuffer, /) -> int:
         with self._translate_errors():
             return super().write(buffer)
+
+    def close(self) -> None:
+        # This is how a block of `fsspec.open` ends normally.
+        if sys.exception() is self._error_at_open and not self._is_wrapper_collected:
+            self._prepare_end_of_block()
+        super().close()
 
     def commit(self) -> None:
         if self._is_finished:

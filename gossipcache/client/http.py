@@ -14,14 +14,16 @@ import select
 import socket
 import stat
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 from weakref import finalize
 
+from gossipcache.client.caller_errors import raise_if_callers
+from gossipcache.client.deadline import Deadline
 from gossipcache.client.warnings import warning_handler
-from gossipcache.errors import GossipcacheError, NotPermitted, SourceChanged
+from gossipcache.errors import Busy, GossipcacheError, NotPermitted, SourceChanged, TimedOut
 from gossipcache.home.directory import SYSTEM_SOCKET, Home, short_socket_path
 from gossipcache.model.warnings import WARNING_HEADER
 from gossipcache.requests import HealthRequest
@@ -56,12 +58,16 @@ MAX_COALESCED_CHUNK_BYTES = 64 * 1024
 """A chunk up to this size is joined with its framing, to send it in one system call."""
 HEALTH_CHECK_INTERVAL_S = 5.0
 """After so much silence we ask whether the node is alive, and give it as long to answer."""
+MIN_CHECKED_WAIT_S = 60.0
+"""A wait that ends sooner than this needs no warning that the node hangs."""
 HUNG_NODE_HINT = (
     "if it stays that way, run 'gossipcache node restart', or restart a system-wide node's service"
 )
 
 _hung_homes: set[Path] = set()
 """The homes of the nodes that we have warned about, and that have answered no request since."""
+_checked_at: dict[Path, float] = {}
+"""When a thread last asked each node whether it is alive."""
 
 
 class MalformedResponse(Exception):
@@ -106,6 +112,7 @@ class HttpConnection:
     def __init__(self, home: Home) -> None:
         self._home = home
         self._socket: socket.socket | None = None
+        self._stream: _SocketStream | None = None
         self._reader: BufferedReader | None = None
         self.received_fds: list[int] = []
         """Descriptors received with a response. The caller must close those that it removes."""
@@ -117,8 +124,8 @@ class HttpConnection:
         self.idle_since: float | None = None
         """When the connection was returned to the pool, or None if it is new."""
 
-    def connect(self, timeout_s: float | None) -> None:
-        """Connect to the node's control socket.
+    def connect(self, timeout_s: float) -> None:
+        """Connect to the node's control socket, waiting `timeout_s` if its backlog is full.
 
         If the default home directory is not in use, this connects to the system-wide node instead.
         Raises `NotPermitted` if the node belongs to another user, `NodeUnreachable` if the home is
@@ -138,13 +145,13 @@ class HttpConnection:
                 return
             raise
 
-    def _connect(self, path: Path, timeout_s: float | None) -> None:
+    def _connect(self, path: Path, timeout_s: float) -> None:
         with fork_lock:
-            sock = self._socket = socket.socket(socket.AF_UNIX)
+            sock = self._socket = _create_socket()
             close_in_forked_children(sock)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
-        sock.settimeout(timeout_s)
-        deadline = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
+        sock.setblocking(False)
+        deadline = time.monotonic() + timeout_s
         with short_socket_path(path) as name:
             while True:
                 try:
@@ -154,7 +161,8 @@ class HttpConnection:
                     if time.monotonic() >= deadline:
                         raise
                     time.sleep(0.01)
-        self._reader = io.BufferedReader(_FdReceivingReader(sock, self.received_fds, self._home))
+        self._stream = _SocketStream(sock, self.received_fds, self._home)
+        self._reader = io.BufferedReader(self._stream)
 
     def _check_peer_uid(self) -> None:
         """Raise `NotPermitted` unless the connected node may be given this user's files.
@@ -186,7 +194,7 @@ class HttpConnection:
         if time.monotonic() - self.idle_since > KEEPALIVE_TIMEOUT_S:
             return False
         try:
-            self._socket.settimeout(0)
+            self._socket.setblocking(False)
             self._socket.recv(1, socket.MSG_PEEK)
         except BlockingIOError:
             return True
@@ -200,21 +208,23 @@ class HttpConnection:
         target: str,
         body: bytes | None,
         headers: Mapping[str, str],
-        timeout_s: float | None,
+        get_remaining_s: Callable[[], float],
         *,
         fds: Sequence[int] = (),
         expect_continue: bool = False,
     ) -> HttpResponse:
         """Send a request, attaching the descriptors `fds`, and read the response head.
 
-        `timeout_s` applies to each socket operation. With `expect_continue`, status 100 means that
-        the caller should call `send_chunk`, and any other status is final (RFC 9110, section
-        10.1.1). A body that can be read only once is therefore never lost to a stale connection.
+        Until the end of the response, each wait asks `get_remaining_s` how long it may take.
 
-        Raises `OSError`, `MalformedResponse` or `StaleConnection`.
+        With `expect_continue`, status 100 means that the caller should call `send_chunk`, and any
+        other status is final (RFC 9110, section 10.1.1). A body that can be read only once is
+        therefore never lost to a stale connection.
+
+        Raises `OSError`, `MalformedResponse`, `StaleConnection` or `TimedOut`.
         """
-        assert self._socket is not None
-        self._socket.settimeout(timeout_s)
+        assert self._stream is not None
+        self._stream.limit_waits(get_remaining_s)
         self.reusable = False
         lines = [f"{method} {target} HTTP/1.1", "Host: localhost"]
         lines += [f"{name}: {value}" for name, value in headers.items()]
@@ -230,7 +240,7 @@ class HttpConnection:
                 raise StaleConnection
             raise MalformedResponse("connection closed without a response")
         response = self.read_response(expect_continue=expect_continue)
-        if response.status == STATUS_REQUEST_TIMEOUT:
+        if response.status == STATUS_REQUEST_TIMEOUT or response.asks_to_retry:
             raise StaleConnection
         self.reusable = self.reusable and is_sent
         return response
@@ -242,7 +252,7 @@ class HttpConnection:
         """
         size = part.size_bytes if isinstance(part, PipeChunk) else memoryview(part).nbytes
         if not size:
-            return not self._has_peer_closed()
+            return self._is_peer_reading()
         head, end = b"%x\r\n" % size, b"\r\n"
         if isinstance(part, PipeChunk) or size > MAX_COALESCED_CHUNK_BYTES:
             return self._send(head, part, end)
@@ -257,28 +267,26 @@ class HttpConnection:
 
         Returns False if the peer has stopped reading; its response may give the reason.
         """
-        assert self._socket is not None
+        assert self._stream is not None
         try:
             for part in parts:
-                if fds:
-                    view = memoryview(part)  # type: ignore[arg-type]
-                    sent = self._socket.sendmsg([view], pack_fds(*fds))
-                    self._socket.sendall(view[sent:])
-                    fds = ()
-                elif isinstance(part, PipeChunk):
-                    _splice_to_socket(part, self._socket)
+                if isinstance(part, PipeChunk):
+                    self._stream.splice_all(part)
                 else:
-                    self._socket.sendall(part)
-        except OSError:
+                    self._stream.send_all(part, fds)
+                fds = ()
+        except OSError as error:
+            raise_if_callers(error)
             return False
         return True
 
-    def _has_peer_closed(self) -> bool:
-        """Return whether the node has closed the connection, without consuming its response."""
+    def _is_peer_reading(self) -> bool:
+        """Return whether the node has kept the connection open, without consuming its response."""
         assert self._socket is not None
+        assert self._stream is not None
         poller = select.poll()
         poller.register(self._socket, 0)  # poll(2) always reports POLLHUP.
-        return bool(poller.poll(0))
+        return not poller.poll(0) and self._stream.get_remaining_s() > 0
 
     def _is_at_eof(self) -> bool:
         assert self._reader is not None
@@ -320,34 +328,89 @@ class HttpConnection:
                 resource.close()
 
 
-class _FdReceivingReader(io.RawIOBase):
-    """A raw reader for the socket of `home` that appends the descriptors it receives to `fds`."""
+def _create_socket() -> socket.socket:
+    try:
+        return socket.socket(socket.AF_UNIX)
+    except OSError as error:  # Unlike a failure to connect, this says nothing about the node.
+        raise Busy(
+            f"cannot connect to the node: {error.strerror}",
+            "make fewer calls at once, or raise the limit with 'ulimit -n'",
+        ) from error
+
+
+class _SocketStream(io.RawIOBase):
+    """The socket to the node of `home`, which appends the descriptors that it receives to `fds`.
+
+    A wait for the node raises `TimedOut`. We do not use the timeout of the socket, which starts
+    afresh with each operation, and whose `TimeoutError` looks like that of a signal handler.
+    """
 
     def __init__(self, source: socket.socket, fds: list[int], home: Home) -> None:
         self._socket = source
         self._fds = fds
         self._home = home
+        self.get_remaining_s: Callable[[], float] = lambda: math.inf
+
+    def limit_waits(self, get_remaining_s: Callable[[], float]) -> None:
+        self.get_remaining_s = get_remaining_s
+        # A blocking socket sends a large buffer in one system call, without the interpreter's lock.
+        self._socket.setblocking(get_remaining_s() == math.inf)
 
     def readable(self) -> bool:
         return True
 
     def readinto(self, buffer: WriteableBuffer) -> int:
-        if self._socket.gettimeout() is None:
-            self._warn_if_node_hangs()
+        self._wait_for(select.POLLIN)
         flags = socket.MSG_CMSG_CLOEXEC
         ancillary_bytes = measure_ancillary_bytes(MAX_FDS)
         count, ancillary, _, _ = self._socket.recvmsg_into([buffer], ancillary_bytes, flags)
         self._fds += unpack_fds(ancillary)
         return count
 
-    def _warn_if_node_hangs(self) -> None:
-        """Wait for data, or until we have warned. Silence alone may be a slow operation."""
+    def send_all(self, data: ReadableBuffer, fds: Sequence[int] = ()) -> None:
+        """Send the bytes in `data`, with the descriptors `fds` attached to the first."""
+        ancillary, sent = pack_fds(*fds) if fds else [], 0
+        with memoryview(data) as view:
+            while sent < len(view):
+                try:
+                    sent += self._socket.sendmsg([view[sent:]], ancillary)
+                    ancillary = []
+                except BlockingIOError:
+                    self._wait_for(select.POLLOUT)
+
+    def splice_all(self, part: PipeChunk) -> None:
+        """Move `part` from its pipe to the socket. Raises `SourceChanged` if the data is gone."""
+        remaining = part.size_bytes
+        while remaining:
+            try:
+                moved = os.splice(part.pipe, self._socket.fileno(), remaining)
+            except BlockingIOError:
+                self._wait_for(select.POLLOUT)
+                continue
+            except OSError as error:
+                if error.errno != errno.EINVAL:
+                    raise
+                data = os.read(part.pipe, remaining)  # This kernel cannot splice to a Unix socket.
+                self.send_all(data)
+                moved = len(data)
+            if not moved:
+                raise SourceChanged("another process is reading from the same pipe")
+            remaining -= moved
+
+    def _wait_for(self, event: int) -> None:
+        """Wait for a poll(2) event, and warn if the node hangs. Silence may be a slow operation."""
+        if self._socket.fileno() < 0:
+            raise OSError(errno.EBADF, "the connection belongs to the parent process")
         poller = select.poll()
-        poller.register(self._socket, select.POLLIN)
-        while not poller.poll(1000 * HEALTH_CHECK_INTERVAL_S):
-            if _is_node_hung(self._home):
+        poller.register(self._socket, event)
+        has_warned = False
+        while not poller.poll(1000 * max(0, min(self.get_remaining_s(), HEALTH_CHECK_INTERVAL_S))):
+            remaining_s = self.get_remaining_s()
+            if remaining_s <= 0:
+                raise TimedOut("timed out waiting for the node to respond", HUNG_NODE_HINT)
+            if remaining_s > MIN_CHECKED_WAIT_S and not has_warned and _is_node_hung(self._home):
                 _warn_about_hang(self._home)
-                return
+                has_warned = True
 
 
 def _warn_about_hang(home: Home) -> None:
@@ -361,14 +424,22 @@ def _warn_about_hang(home: Home) -> None:
 
 
 def _is_node_hung(home: Home) -> bool:
+    """Ask the node, unless another thread just has. Each question takes a connection."""
+    now = time.monotonic()
+    if now < _checked_at.get(home.path, -math.inf) + HEALTH_CHECK_INTERVAL_S:
+        return False
+    _checked_at[home.path] = now
+    deadline = Deadline(HEALTH_CHECK_INTERVAL_S)
     method, target = HealthRequest.route.split()
     with closing(HttpConnection(home)) as connection:
         try:
             connection.connect(HEALTH_CHECK_INTERVAL_S)
-            connection.send_request(method, target, None, {}, HEALTH_CHECK_INTERVAL_S)
-        except TimeoutError:
+            connection.send_request(method, target, None, {}, lambda: deadline.remaining_s)
+        except TimedOut:
             return True
-        except (OSError, MalformedResponse, StaleConnection, GossipcacheError):
+        except OSError as error:
+            raise_if_callers(error)
+        except (MalformedResponse, StaleConnection, GossipcacheError):
             pass  # If the node has gone, the request that waits for it fails by itself.
     return False
 
@@ -390,6 +461,8 @@ class HttpResponse:
         if warning:
             warning_handler.get()(warning.decode(errors="replace"))
         self.will_close = headers.get(b"connection", b"").lower() == b"close"
+        self.asks_to_retry = b"retry-after" in headers
+        """Whether the node is at its limit of connections, and has not read the request."""
         self._chunked = headers.get(b"transfer-encoding", b"").lower() == b"chunked"
         self._remaining_bytes = 0
         """The unread bytes of the body, or of its current chunk."""
@@ -489,26 +562,6 @@ class ConnectionPool:
 def _close_all(connections: list[HttpConnection]) -> None:
     while connections:
         connections.pop().close()
-
-
-def _splice_to_socket(part: PipeChunk, sock: socket.socket) -> None:
-    """Move `part` from its pipe to `sock`, which must not have a timeout.
-
-    Raises `OSError` if the peer has stopped reading, and `SourceChanged` if the data is gone.
-    """
-    remaining = part.size_bytes
-    while remaining:
-        try:
-            moved = os.splice(part.pipe, sock.fileno(), remaining)
-        except OSError as error:
-            if error.errno != errno.EINVAL:
-                raise
-            data = os.read(part.pipe, remaining)  # This kernel cannot splice to a Unix socket.
-            sock.sendall(data)
-            moved = len(data)
-        if not moved:
-            raise SourceChanged("another process is reading from the same pipe")
-        remaining -= moved
 
 
 def _read_crlf_line(reader: BufferedReader) -> bytes:

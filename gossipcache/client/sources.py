@@ -7,21 +7,23 @@ itself. It receives a descriptor for a regular file, and a stream for anything e
 from __future__ import annotations
 
 import os
+import select
 import stat
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import partial
 from pathlib import PurePath
 from typing import BinaryIO, NamedTuple
 
 from msgspec.structs import replace
 
+from gossipcache.client.caller_errors import raise_if_callers
 from gossipcache.errors import NotPermitted, UsageError, from_os_error
 from gossipcache.model.units import clamp_mtime
 from gossipcache.requests import ImportRequest
 from gossipcache.system.filesystem import is_private_mode
 
 READ_CHUNK_BYTES = 1024 * 1024
+IDLE_POLL_INTERVAL_MS = 500
 _DESCRIPTOR_PATHS = ("/dev/stdin", "/dev/fd/", "/proc/self/fd/")
 """Shells pass such paths for pipes, as in `<(command)`."""
 
@@ -59,8 +61,9 @@ class ImportSource(NamedTuple):
 
     def open(self) -> BinaryIO:
         """Open the file for reading, or raise `NotPermitted`."""
+        opener = None if self.is_regular_file else _open_without_waiting
         try:
-            return open(self.path, "rb", buffering=0)
+            return open(self.path, "rb", buffering=0, opener=opener)
         except PermissionError as error:
             raise NotPermitted(
                 f"cannot read {self.path}: {error.strerror}", "check its owner and mode"
@@ -69,13 +72,28 @@ class ImportSource(NamedTuple):
             raise from_os_error(error) from error
 
     def iter_chunks(self) -> Iterator[bytes]:
-        """Yield the content of a file, a pipe or a device."""
+        """Yield the content of a file, a pipe or a device.
+
+        While it is idle, yield empty chunks so that the caller can notice a timeout.
+        """
         with self.open() as file:
+            poller = select.poll()
+            poller.register(file, select.POLLIN)
             try:
-                yield from iter(partial(file.read, READ_CHUNK_BYTES), b"")
+                while True:
+                    is_ready = poller.poll(IDLE_POLL_INTERVAL_MS)
+                    chunk = file.read(READ_CHUNK_BYTES) if is_ready else None
+                    if chunk == b"":
+                        return
+                    yield chunk or b""
             except OSError as error:
+                raise_if_callers(error)
                 error.filename = str(self.path)
                 raise from_os_error(error) from error
+
+
+def _open_without_waiting(path: str, flags: int) -> int:
+    return os.open(path, flags | os.O_NONBLOCK)  # A FIFO would wait for its writer.
 
 
 def choose_name(path: PurePath | None, cid: str | None, *, by_digest: bool) -> str | None:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import math
 import os
 import re
 import shlex
@@ -120,7 +121,7 @@ class UserService:
             lines.append(f'{name}="{escaped}"\n')
         write_private_file(self._runtime_path / f"{self.name}.env", os.fsencode("".join(lines)))
 
-    def start(self, flags: Mapping[str, object], *, may_retry: bool) -> bytes:
+    def start(self, flags: Mapping[str, object], *, may_retry: bool, timeout_s: float) -> bytes:
         """Start the node with `flags`, and return its startup report.
 
         If the start fails, systemd keeps trying only with `may_retry`.
@@ -135,7 +136,7 @@ class UserService:
             file.write(request)
             try:
                 # Unlike `start`, this does not join a start that has begun without our flags.
-                result = self._run_systemctl("restart", self.name)
+                result = self._run_systemctl("restart", self.name, timeout_s=timeout_s)
             finally:
                 self._flags_path.unlink(missing_ok=True)
             file.seek(0)
@@ -187,13 +188,20 @@ class UserService:
     def _read_property(self, name: str) -> str:
         return self._run_systemctl("show", "--value", "--property", name, self.name).stdout.strip()
 
-    def _run_systemctl(self, *arguments: str) -> subprocess.CompletedProcess[str]:
+    def _run_systemctl(
+        self, *arguments: str, timeout_s: float = math.inf
+    ) -> subprocess.CompletedProcess[str]:
         variables = {"XDG_RUNTIME_DIR": str(self._runtime_path)}
-        return run_system_command("systemctl", "--user", *arguments, variables=variables)
+        return run_system_command(
+            "systemctl", "--user", *arguments, variables=variables, timeout_s=timeout_s
+        )
 
 
 def run_system_command(
-    *command: str, stdin: str = "", variables: Mapping[str, str] | None = None
+    *command: str,
+    stdin: str = "",
+    variables: Mapping[str, str] | None = None,
+    timeout_s: float = math.inf,
 ) -> subprocess.CompletedProcess[str]:
     """Run a command of systemd or cron. One that is not installed fails as it does in a shell."""
     if shutil.which(command[0]) is None:
@@ -202,7 +210,7 @@ def run_system_command(
     try:
         return subprocess.run(
             command, input=stdin, capture_output=True, errors="surrogateescape", check=False,
-            env=environment, timeout=COMMAND_TIMEOUT_S,
+            env=environment, timeout=min(timeout_s, COMMAND_TIMEOUT_S),
         )  # fmt: skip
     except subprocess.TimeoutExpired:
         raise TimedOut(

@@ -20,6 +20,7 @@ from gossipcache.client.export import writer
 from gossipcache.errors import GossipcacheError, NoSpace, NotPermitted, TimedOut, UsageError
 from gossipcache.model.hints import COMMAND_PATTERN
 from gossipcache.ssh.launcher import Launcher, SshOptions
+from tests.batches import raise_first_error
 from tests.cli.conftest import RunCli
 from tests.cli.test_hints import PACKAGE_DIR, iter_strings
 from tests.cli.test_unrelated_output import fill
@@ -157,14 +158,14 @@ def test_command_has_the_flags_in_its_hint(
 CALLS: list[tuple[str, Callable[[Cache], object]]] = [
     ("get_or_create", lambda cache: cache.get_or_create("new", lambda path: None)),
     ("get_or_create", lambda cache: cache.get_or_create("new", Path("large").rename)),
-    ("import_files", lambda cache: next(cache.import_files(["large"])).get()),
+    ("import_files", lambda cache: raise_first_error(cache.import_files, ["large"])),
     (
         "import_files",
-        lambda cache: next(cache.import_files([("empty", "model")], replace=True)).get(),
+        lambda cache: raise_first_error(cache.import_files, [("empty", "model")], replace=True),
     ),
     (
         "export_files",
-        lambda cache: next(cache.export_files([("model", "output")], delete=True)).get(),
+        lambda cache: raise_first_error(cache.export_files, [("model", "output")], delete=True),
     ),
 ]
 

@@ -483,7 +483,7 @@ def test_export_json_has_version(run: RunCli, daemon: EmbeddedDaemon, tmp_path: 
     to_stdout = run("--json", "export", "x", "-").err
     assert json.loads(to_file)["version"] == json.loads(to_stdout)["version"] == version
     (batched,) = daemon.cache.export_files([("x", tmp_path / "batched")])
-    assert batched.get().version == version
+    assert batched.version == version
 
 
 def test_export_treats_dev_stdout_as_stdout(run: RunCli, daemon: EmbeddedDaemon) -> None:

@@ -106,7 +106,7 @@ def test_delete_accepts_earlier_export_of_same_name(daemon: EmbeddedDaemon, tmp_
     with pytest.raises(UsageError):
         daemon.cache.export("other", output, delete=True)
     (result,) = daemon.cache.export_files([("other", output)], delete=True, force=True)
-    assert result.get().deleted == 1
+    assert result.deleted == 1
 
 
 def test_delete_refuses_directory_that_was_reused(daemon: EmbeddedDaemon, data: Path) -> None:

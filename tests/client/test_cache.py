@@ -19,7 +19,6 @@ from functools import partial
 from pathlib import Path
 from pickle import dumps, loads
 from tempfile import SpooledTemporaryFile, TemporaryFile
-from types import NoneType
 from typing import Any
 
 import anyio
@@ -28,7 +27,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from gossipcache import AsyncCache, Cache
+from gossipcache import AsyncCache, Cache, ImportResult
 from gossipcache.client.api import ControlClient
 from gossipcache.client.arguments import AnyContent
 from gossipcache.client.batches import import_files
@@ -37,6 +36,7 @@ from gossipcache.errors import (
     EntryNotFound,
     IntegrityError,
     NodeUnreachable,
+    PartialFailure,
     TimedOut,
     UsageError,
     WrongType,
@@ -47,12 +47,12 @@ from gossipcache.model.results import (
     ClusterTasks,
     ExportResult,
     HolderStatus,
-    ImportResult,
     NamedNode,
     Progress,
     StatResult,
 )
 from gossipcache.requests import MAX_BATCH_ENTRIES, ImportRequest
+from tests.batches import list_error_types
 from tests.embedded import DOWNLOADED_BYTES, EmbeddedDaemon
 
 
@@ -259,10 +259,14 @@ def test_export_files_counts_changes(cache: Cache, tmp_path: Path) -> None:
     (tmp_path / "same").write_bytes(b"data")
     (tmp_path / "differs").write_bytes(b"DATA")
     pairs = [(name, f"{tmp_path}/") for name in ("new", "same", "differs")]
-    new, same, differs = cache.export_files(pairs, sync=True)
-    assert (new.get().added, same.get().added, same.get().updated) == (1, 0, 0)
-    assert isinstance(differs.error, Conflict)
-    assert [item.get().updated for item in cache.export_files(pairs, overwrite=True)] == [0, 0, 1]
+    with pytest.raises(PartialFailure) as caught:
+        cache.export_files(pairs, sync=True)
+    new, same, differs = caught.value.outcomes
+    assert isinstance(new, ExportResult)
+    assert isinstance(same, ExportResult)
+    assert (new.added, same.added, same.updated) == (1, 0, 0)
+    assert isinstance(differs, Conflict)
+    assert [item.updated for item in cache.export_files(pairs, overwrite=True)] == [0, 0, 1]
 
 
 def test_export_creates_missing_directory_when_path_ends_with_slash(
@@ -270,7 +274,7 @@ def test_export_creates_missing_directory_when_path_ends_with_slash(
 ) -> None:
     cache.import_bytes(b"data", "x")
     (item,) = cache.export_files([("x", f"{tmp_path}/many/")])
-    assert Path(item.get().path).read_bytes() == b"data"
+    assert Path(item.path).read_bytes() == b"data"
     cache.export("x", f"{tmp_path}/one/")
     assert (tmp_path / "one/x").read_bytes() == b"data"
 
@@ -415,9 +419,10 @@ def test_async_cache_works_on_each_backend(
             break
 
         files = [(tmp_path / "out", "a"), (tmp_path / "none", "b")]
-        imported = [result.error is None async for result in cache.import_files(files)]
-        assert imported == [True, False]
-        exported = [result.get() async for result in cache.export_files([("a", tmp_path / "a")])]
+        with pytest.raises(PartialFailure) as caught:
+            await cache.import_files(files)
+        assert list(caught.value.failures) == [str(tmp_path / "none")]
+        exported = await cache.export_files([("a", tmp_path / "a")])
         assert [result.size for result in exported] == [10]
 
     anyio.run(use, backend=runtime)
@@ -432,8 +437,7 @@ def test_cancelling_call_cancels_work_in_node(
     exports = daemon.put_stalled("x")
 
     async def export_files(cache: AsyncCache) -> None:
-        async for _ in cache.export_files([("x", tmp_path / "out")]):
-            pass
+        await cache.export_files([("x", tmp_path / "out")])
 
     async def use() -> None:
         cache = AsyncCache(daemon.home.path)
@@ -489,10 +493,10 @@ def test_import_takes_name_from_path_unless_by_digest(cache: Cache, tmp_path: Pa
     path = tmp_path / "weights.bin"
     path.write_bytes(b"weights")
     assert cache.import_file(path).name == "weights.bin"
-    assert [result.get().name for result in cache.import_files([path])] == ["weights.bin"]
+    assert [result.name for result in cache.import_files([path])] == ["weights.bin"]
     digest = cache.import_file(path, by_digest=True).name
     assert digest.startswith("sha256:")
-    assert [result.get().name for result in cache.import_files([path], by_digest=True)] == [digest]
+    assert [result.name for result in cache.import_files([path], by_digest=True)] == [digest]
     assert cache.import_bytes(b"weights", by_digest=True).name == digest
     with pytest.raises(UsageError, match="`name` or `by_digest=True`"):
         cache.import_bytes(b"weights")
@@ -504,27 +508,33 @@ def test_batch_import_and_export_report_each_file(cache: Cache, tmp_path: Path) 
     for path in paths:
         path.write_text(path.name)
     named = [(path, path.name) for path in paths]
-    results = list(cache.import_files([*named, tmp_path / "none"]))
-    assert [result.get().name for result in results[:-1]] == [path.name for path in paths]
-    assert [result.path for result in results] == [*paths, tmp_path / "none"]
-    assert isinstance(results[-1].error, UsageError)
-    with pytest.raises(UsageError):
-        results[-1].get()
+    with pytest.raises(PartialFailure) as caught:
+        cache.import_files([tmp_path / "none", *named])
+    missing, *results = caught.value.outcomes
+    assert isinstance(missing, UsageError)
+    assert caught.value.failures == {str(tmp_path / "none"): missing}
+    assert [getattr(result, "name", None) for result in results] == [path.name for path in paths]
 
     (tmp_path / "out").mkdir()
     outputs = [(path.name, tmp_path / "out" / path.name) for path in paths]
-    exported = list(cache.export_files([*outputs, ("none", tmp_path / "out" / "none")]))
-    assert isinstance(exported[-1].error, EntryNotFound)
-    assert all(isinstance(result.get(), ExportResult) for result in exported[:-1])
+    errors = list_error_types(cache.export_files, [*outputs, ("none", tmp_path / "out" / "none")])
+    assert errors == [None] * len(paths) + [EntryNotFound]
     assert (tmp_path / "out" / paths[-1].name).read_text() == paths[-1].name
 
 
 def test_invalid_name_does_not_fail_rest_of_batch(cache: Cache, tmp_path: Path) -> None:
     (tmp_path / "file").write_text("content")
-    imported = cache.import_files([(tmp_path / "file", "a"), (tmp_path / "file", "b" * 5000)])
-    assert [type(result.error) for result in imported] == [NoneType, UsageError]
-    exported = cache.export_files([("a", tmp_path / "1"), ("b" * 5000, tmp_path / "2")])
-    assert [type(result.error) for result in exported] == [NoneType, UsageError]
+    files = [(tmp_path / "file", "a"), (tmp_path / "file", "b" * 5000)]
+    assert list_error_types(cache.import_files, files) == [None, UsageError]
+    outputs = [("a", tmp_path / "1"), ("b" * 5000, tmp_path / "2")]
+    assert list_error_types(cache.export_files, outputs) == [None, UsageError]
+
+
+@pytest.mark.parametrize("files", ["none", {__file__: "name"}, ["a/file", "b/file"]])
+def test_import_files_refuses_batch_that_it_would_misread(cache: Cache, files: Any) -> None:
+    with pytest.raises(UsageError):
+        cache.import_files(files, replace=True)
+    assert cache.list() == ()
 
 
 def test_batches_apply_their_options_to_every_file(cache: Cache, tmp_path: Path) -> None:
@@ -533,7 +543,7 @@ def test_batches_apply_their_options_to_every_file(cache: Cache, tmp_path: Path)
     cache.import_bytes(b"old", "a", "v1")
     [imported] = cache.import_files([tmp_path / "a"], tag="v1", replace=True)
     [exported] = cache.export_files([("a", tmp_path / "out")], tag="v1")
-    assert (imported.get().tag, exported.path) == ("v1", tmp_path / "out")
+    assert (imported.tag, exported.path) == ("v1", str(tmp_path / "out"))
     assert (tmp_path / "out").read_text() == "new"
     assert cache.read("a") == b"untagged"
 
@@ -573,8 +583,8 @@ def test_batch_import_checks_if_digest(cache: Cache, tmp_path: Path) -> None:
     requests = [
         ImportRequest(tmp_path / "file", cid, replace=True, if_digest="none") for cid in "ab"
     ]
-    results = import_files(cache._ensure_node(), requests)
-    assert [type(result.error) for result in results] == [Conflict, NoneType]
+    results = import_files(cache._start_call(None), requests)
+    assert [type(result) for result in results] == [Conflict, ImportResult]
 
 
 def test_list_names_schedulers_when_silent_for_one_page_only(
@@ -603,8 +613,7 @@ def test_export_restores_mtime_only_when_imported_with_times(cache: Cache, tmp_p
     cache.import_file(tmp_path / "file", "x", times=True)
     cache.export("plain", tmp_path / "plain")
     cache.export("x", tmp_path / "single")
-    (result,) = cache.export_files([("x", tmp_path / "batch")])
-    result.get()
+    cache.export_files([("x", tmp_path / "batch")])
     assert (tmp_path / "plain").stat().st_mtime != 1000
     assert [(tmp_path / name).stat().st_mtime for name in ("single", "batch")] == [1000, 1000]
 

@@ -16,10 +16,12 @@ import pytest
 from msgspec.structs import replace
 
 from gossipcache.client import checkout_repair
+from gossipcache.client.api import ControlClient
 from gossipcache.client.checkout_cache import CheckoutCache
 from gossipcache.client.checkout_repair import EntryStamp
 from gossipcache.errors import Conflict, NodeUnreachable
 from gossipcache.files.stat_cache import COARSE_CLOCK_TICK_NS
+from gossipcache.home.directory import Home
 from gossipcache.model.results import StoreLookup
 from gossipcache.requests import TaskQuery
 from gossipcache.testing import cluster
@@ -43,7 +45,8 @@ def refuse(_path: Path) -> None:
 
 def get(root: Path, write: Callable[[Path], object] = write_tree) -> Path:
     task, store = TaskQuery("x", digest="blake3:01"), StoreLookup({}, 100)
-    return CheckoutCache(root).get_or_create(task, 4, write, lambda _ids: store, None)
+    back_off = ControlClient(Home(root)).back_off
+    return CheckoutCache(root).get_or_create(task, 4, write, lambda _ids: store, back_off)
 
 
 def describe(root: Path) -> dict[Path, object]:

@@ -40,7 +40,7 @@ def test_import_and_every_read_warn_when_digest_is_incomplete(
     assert INCOMPLETE_DIGEST_WARNING in cache.stat(name).warnings
     assert INCOMPLETE_DIGEST_WARNING in cache.export(name, tmp_path / "single").warnings
     for outcome in cache.export_files([(name, tmp_path / "first"), (name, tmp_path / "second")]):
-        assert INCOMPLETE_DIGEST_WARNING in outcome.get().warnings
+        assert INCOMPLETE_DIGEST_WARNING in outcome.warnings
 
     def read_open_file(name: str) -> bytes:
         with cache.open(name) as file:

@@ -5,15 +5,18 @@ from __future__ import annotations
 import gc
 import hashlib
 import io
+import json
 import os
 import time
 import zipfile
 from array import array
-from collections.abc import Iterator
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import closing, suppress
 from itertools import repeat
 from pathlib import Path
+from typing import Any
 
+import fsspec
 import pytest
 import trio
 
@@ -81,6 +84,71 @@ def test_writer_publishes_when_opened_in_exception_handler(
         with io.TextIOWrapper(cache.open("x", "wb"), "ascii") as file:
             file.write("saved")
     assert daemon.read_all() == {("x", ""): b"saved"}
+
+
+def open_with_fsspec(daemon: EmbeddedDaemon, name: str) -> Any:
+    return fsspec.open(f"gossipcache://{name}", "wb", home=str(daemon.home.path))
+
+
+each_opener = pytest.mark.parametrize(
+    "open_writer",
+    [lambda daemon, name: daemon.cache.open(name, "wb"), open_with_fsspec],
+    ids=["Cache", "fsspec"],
+)
+
+
+@each_opener
+def test_block_publishes_text_when_wrapper_is_collected(
+    daemon: EmbeddedDaemon, open_writer: Callable[[EmbeddedDaemon, str], Any]
+) -> None:
+    with open_writer(daemon, "x") as file:
+        json.dump([1], io.TextIOWrapper(file, "ascii"))
+        assert daemon.read_all() == {}
+        json.dump([2], io.TextIOWrapper(io.BufferedWriter(file), "ascii"))
+    assert daemon.read_all() == {("x", ""): b"[1][2]"}
+
+
+@each_opener
+def test_block_publishes_text_when_wrapper_is_still_held(
+    daemon: EmbeddedDaemon, open_writer: Callable[[EmbeddedDaemon, str], Any]
+) -> None:
+    with open_writer(daemon, "x") as file:
+        text = io.TextIOWrapper(file, "ascii")
+        json.dump([1], text)
+    assert daemon.read_all() == {("x", ""): b"[1]"}
+
+
+async def test_async_block_raises_when_write_is_not_awaited(daemon: EmbeddedDaemon) -> None:
+    cache = AsyncCache(daemon.home.path)
+    await cache.import_bytes(b"old", "x")
+    with pytest.raises(UsageError):
+        async with cache.open("x", "wb") as file:
+            file.write(b"new").close()
+    assert await cache.read("x") == b"old"
+
+
+@each_opener
+def test_block_publishes_nothing_when_it_raises_after_wrapper_is_collected(
+    daemon: EmbeddedDaemon, open_writer: Callable[[EmbeddedDaemon, str], Any]
+) -> None:
+    with suppress(KeyboardInterrupt), open_writer(daemon, "x") as file:
+        json.dump([1], io.TextIOWrapper(file, "ascii"))
+        raise KeyboardInterrupt
+    assert daemon.read_all() == {}
+
+
+@each_opener
+def test_block_raises_when_handled_exception_has_discarded_content(
+    daemon: EmbeddedDaemon, open_writer: Callable[[EmbeddedDaemon, str], Any]
+) -> None:
+    with (
+        pytest.raises(Interrupted),
+        open_writer(daemon, "x") as file,
+        suppress(TypeError),
+        io.TextIOWrapper(file, "ascii") as text,
+    ):
+        json.dump([1, object()], text)
+    assert daemon.read_all() == {}
 
 
 @pytest.mark.parametrize("in_cycle", [False, True])

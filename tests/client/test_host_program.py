@@ -28,8 +28,7 @@ def use_cache():
         Path("tree", name).write_text(name)
     cache.import_file("tree")
     cache.export("tree", "copy", sync=True)
-    for item in cache.import_files(["tree/a", "tree/b"]):
-        item.get()
+    cache.import_files(["tree/a", "tree/b"])
     print(cache.get("a").read_text())
 """
 

@@ -124,7 +124,7 @@ def test_single_file_becomes_private_in_every_output(
 
     cache.export("key", tmp_path / "linked", link=True, overwrite=True)
     cache.export("copy", tmp_path / "copied")
-    list(cache.export_files([("key", tmp_path / "batched")]))
+    cache.export_files([("key", tmp_path / "batched")])
 
     for path in (tmp_path / "linked", tmp_path / "copied", tmp_path / "batched", cache.get("key")):
         assert get_mode(path) & 0o477 == 0o400

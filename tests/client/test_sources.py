@@ -18,6 +18,7 @@ from gossipcache.errors import NotPermitted, UsageError
 from gossipcache.home.directory import short_socket_path
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES
 from gossipcache.system.disk import OsDisk
+from tests.batches import list_error_types
 from tests.embedded import EmbeddedDaemon
 
 
@@ -80,9 +81,7 @@ def test_batch_import_handles_mixed_file_types(daemon: EmbeddedDaemon, tmp_path:
         (tmp_path / "missing", "four"),
         (tmp_path / "large", "five"),
     ]
-    results = list(cache.import_files(batch))
-    assert [result.error is None for result in results] == [True, True, False, True]
-    assert isinstance(results[2].error, UsageError)
+    assert list_error_types(cache.import_files, batch) == [None, None, UsageError, None]
     assert daemon.read_all() == {
         ("one", ""): b"mine",
         ("two", ""): b"mine",
@@ -95,7 +94,7 @@ def test_batch_import_opens_fifo_once(daemon: EmbeddedDaemon, tmp_path: Path) ->
     os.mkfifo(tmp_path / "pipe")
     writing = subprocess.Popen(["sh", "-c", f"echo content > {tmp_path}/pipe"])
     (imported,) = Cache(daemon.home.path).import_files([(tmp_path / "pipe", "x")])
-    assert imported.get().size == len("content\n")
+    assert imported.size == len("content\n")
     assert writing.wait() == 0
 
 
@@ -140,6 +139,5 @@ def test_unlistable_directory_does_not_fail_rest_of_batch(
 
     monkeypatch.setattr(OsDisk, "list_dir", list_dir)
     with Cache(daemon.home.path) as cache:
-        closed, opened = cache.import_files([tmp_path / "closed", tmp_path / "open"])
-    assert isinstance(closed.error, NotPermitted)
-    assert opened.error is None
+        errors = list_error_types(cache.import_files, [tmp_path / "closed", tmp_path / "open"])
+    assert errors == [NotPermitted, None]

@@ -18,7 +18,7 @@ from gossipcache.client.arguments import Importable
 from gossipcache.client.autostart import read_settings
 from gossipcache.daemon.embedded import running_node
 from gossipcache.daemon.listeners import ControlServer
-from gossipcache.errors import HomeInUse, NodeUnreachable, NotPermitted, UsageError
+from gossipcache.errors import HomeInUse, NodeUnreachable, NotPermitted, PartialFailure, UsageError
 from gossipcache.home.directory import Home
 from gossipcache.model.warnings import OPEN_PORT_WARNING
 from gossipcache.protocol.signing import Identity
@@ -59,8 +59,9 @@ async def test_import_reads_procfs_files(tmp_path: Path) -> None:
     async with open_node(tmp_path / "home") as cache:
         await cache.import_file("/proc/version", "one")
         files: list[Importable] = [("/proc/version", "two"), (tmp_path / "missing", "three")]
-        ended = [one async for one in cache.import_files(files)]
-        assert [one.error is None for one in ended] == [True, False]
+        with pytest.raises(PartialFailure) as caught:
+            await cache.import_files(files)
+        assert list(caught.value.failures) == [str(tmp_path / "missing")]
         for cid in ("one", "two"):
             assert await cache.read(cid) == version
 

@@ -9,8 +9,9 @@ import pytest
 import trio
 
 from gossipcache import AsyncCache, Cache, testing
-from gossipcache.errors import QuorumLost
+from gossipcache.errors import PartialFailure, QuorumLost
 from gossipcache.model.warnings import NO_QUORUM_WARNING, OFFLINE_CAUSE, WARNING_HEADER
+from tests.batches import list_error_types
 from tests.e2e.cluster import create_cluster, random_file, wait_until
 from tests.gateway.conftest import GatewayClient
 
@@ -26,7 +27,7 @@ def check_consistent_reads_fail(home: Path, output: Path) -> None:
         cache.export("model", output)
     with pytest.raises(QuorumLost):
         cache.get_or_create("model", Path.touch)
-    assert [type(item.error) for item in cache.export_files([("model", output)])] == [QuorumLost]
+    assert list_error_types(cache.export_files, [("model", output)]) == [QuorumLost]
 
 
 async def check_consistent_async_reads_fail(home: Path, output: Path) -> None:
@@ -34,8 +35,9 @@ async def check_consistent_async_reads_fail(home: Path, output: Path) -> None:
     for method in READS:
         with pytest.raises(QuorumLost):
             await getattr(cache, method)("model")
-    errors = [type(item.error) async for item in cache.export_files([("model", output)])]
-    assert errors == [QuorumLost]
+    with pytest.raises(PartialFailure) as caught:
+        await cache.export_files([("model", output)])
+    assert list(map(type, caught.value.outcomes)) == [QuorumLost]
     with trio.move_on_after(1) as scope:
         await anext(cache.watch("model"))
     assert scope.cancelled_caught, "the provisional version is not reported"

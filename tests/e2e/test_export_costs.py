@@ -99,13 +99,13 @@ def test_import_sends_no_large_file_through_socket(
     (model / "config.json").write_bytes(config)
     for number in range(2):
         random_file(model / f"shard-{number}", DATA_BYTES)
-    sent_sizes, sendall = [], socket.socket.sendall
+    sent_sizes, sendmsg = [], socket.socket.sendmsg
 
-    def count_and_send(sock: socket.socket, data: Any) -> None:
-        sent_sizes.append(len(data))
-        sendall(sock, data)
+    def count_and_send(sock: socket.socket, *arguments: Any) -> int:
+        sent_sizes.append(sendmsg(sock, *arguments))
+        return sent_sizes[-1]
 
-    monkeypatch.setattr(socket.socket, "sendall", count_and_send)
+    monkeypatch.setattr(socket.socket, "sendmsg", count_and_send)
     nodes[0].import_file(model, "model")
     assert len(config) < sum(sent_sizes) < 2 * len(config)
 

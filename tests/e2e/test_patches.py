@@ -132,7 +132,7 @@ def export_by(interface: str, node: Node, name: str, output: Path) -> int:
         if interface == "library":
             return client.export(name, output).network_bytes
         [item] = client.export_files([(name, output)])
-        return item.get().network_bytes
+        return item.network_bytes
 
 
 @pytest.mark.parametrize(

@@ -20,6 +20,7 @@ from gossipcache.client.warnings import warning_handler
 from gossipcache.errors import EntryNotFound, GossipcacheError, NodeUnreachable, NoSpace, TimedOut
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
 from gossipcache.protocol.messages.transfer import MAX_INLINE_CONTENT_BYTES
+from tests.batches import raise_first_error
 from tests.e2e.cluster import wait_until
 from tests.forkserver import ForkedProcess, run_forked
 from tests.gateway.conftest import GatewayClient
@@ -110,8 +111,7 @@ def export_to_stream(case: Case, inner_path: str = "", **options: Any) -> None:
 
 
 def export_in_batch(case: Case) -> None:
-    [result] = case.reader.export_files([(case.name, case.output)], overwrite=True)
-    result.get()
+    raise_first_error(case.reader.export_files, [(case.name, case.output)], overwrite=True)
 
 
 def export_by_command(case: Case) -> str:

@@ -32,8 +32,6 @@ if TYPE_CHECKING:
     from gossipcache.system.disk import OsFile
     from gossipcache.system.filesystem import Disk, DiskFile
 
-_MIN_TIMEOUT_S = 0.001
-
 
 class FetchedContent(Struct, frozen=True):
     """The file that a node has provided.
@@ -101,13 +99,6 @@ def _forbid_sharing_foreign_files(result: FetchResult, status: os.stat_result) -
     if status.st_gid != os.getegid():
         return replace(result, movable_paths=())
     return result
-
-
-def shorten_timeout(timeout_s: float | None, elapsed_s: float) -> float | None:
-    """Return what is left of a timeout. The result is never 0, which would disable it."""
-    if not timeout_s:
-        return timeout_s
-    return max(timeout_s - elapsed_s, _MIN_TIMEOUT_S)
 
 
 def build_fetch_request_without_link(request: ExportRequest) -> FetchRequest:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import hashlib
 import os
-import time
 from collections.abc import Iterable, Iterator
 from contextlib import closing
 from pathlib import Path, PurePath
@@ -18,7 +17,6 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from gossipcache.client.api import ControlClient, make_other_build_error
-from gossipcache.client.export.fetching import shorten_timeout
 from gossipcache.client.export.output_leaves import SelectedFile
 from gossipcache.client.export.plan import SPACE_MARGIN_BYTES
 from gossipcache.errors import IntegrityError
@@ -41,7 +39,7 @@ class CopyRange(NamedTuple):
 
 
 class RangeFetcher:
-    """The requests of one export, which share its timeout.
+    """The requests of one export.
 
     Attributes:
         sources: What each node has sent for all of them, by its id.
@@ -53,12 +51,7 @@ class RangeFetcher:
         self._client = client
         self._request = request
         self._on_progress = on_progress
-        self._started_at = time.monotonic()
         self.sources: dict[str, DownloadSource] = {}
-
-    @property
-    def remaining_timeout_s(self) -> float | None:
-        return shorten_timeout(self._request.timeout_s, time.monotonic() - self._started_at)
 
     def add_sources(self, sources: Iterable[DownloadSource]) -> None:
         for source in sources:
@@ -74,7 +67,6 @@ class RangeFetcher:
         query = OutlineRequest(
             self._request.task,
             local=self._request.local,
-            timeout_s=self.remaining_timeout_s,
             path_filter=self._request.path_filter,
             disk_device=disk_device,
         )
@@ -102,7 +94,6 @@ class RangeFetcher:
                 bypass_store=lacks_room and not outline.is_cached,
                 may_evict=may_evict,
                 local=self._request.local,
-                timeout_s=self.remaining_timeout_s,
             )
             result = self._client.send(copy, self._on_progress, fds=[scratch.fileno()])
             self.add_sources(result.sources)

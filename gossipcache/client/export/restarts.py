@@ -6,9 +6,7 @@ import math
 import time
 from collections.abc import Callable
 
-from msgspec.structs import replace
-
-from gossipcache.client.api import RECONNECT_DELAY_S, ControlClient
+from gossipcache.client.api import ControlClient
 from gossipcache.errors import ConnectionLost, Interrupted, NodeUnreachable
 from gossipcache.model.results import ExportResult, Progress, ProgressCallback
 from gossipcache.requests import ExportRequest
@@ -26,7 +24,6 @@ def retry_after_restart(
 
     This never starts the node, because the user may have stopped it.
     """
-    deadline = time.monotonic() + (request.timeout_s or math.inf)
     # Only a new peak in a phase extends the wait, or a node that keeps crashing would hold us.
     peak_bytes: dict[str, int] = {}
     has_advanced, retry_until = False, -math.inf
@@ -43,7 +40,7 @@ def retry_after_restart(
             return attempt(client, request, report)
         except (Interrupted, NodeUnreachable) as error:
             if has_advanced:
-                retry_until = min(deadline, time.monotonic() + RESTART_TIMEOUT_S)
+                retry_until = time.monotonic() + min(client.deadline.remaining_s, RESTART_TIMEOUT_S)
             has_advanced = False
             if client.is_aborted or time.monotonic() >= retry_until:
                 raise
@@ -52,16 +49,12 @@ def retry_after_restart(
             report(Progress("export", 0, 0, waits_for="this machine's node to restart"))
             if not _wait_for_node(client, retry_until):
                 raise
-        if request.timeout_s:
-            request = replace(
-                request, timeout_s=max(deadline - time.monotonic(), RECONNECT_DELAY_S)
-            )
 
 
 def _wait_for_node(client: ControlClient, deadline: float) -> bool:
     used_system_node = client.uses_system_node
-    while time.monotonic() < deadline and not client.is_aborted:
-        time.sleep(RECONNECT_DELAY_S)
+    while time.monotonic() < deadline:
+        client.back_off("wait for the node to restart")
         if client.is_node_listening():
             # The other of the two nodes may be in another cluster.
             return client.uses_system_node == used_system_node

@@ -106,9 +106,7 @@ def _write_content(
     on_progress: ProgressCallback | None,
 ) -> FetchResult | ContentResult:
     if not request.path_filter.has_patterns:
-        read = ContentRequest(
-            request.task, local=request.local, timeout_s=request.timeout_s, outlasts_outage=True
-        )
+        read = ContentRequest(request.task, local=request.local, outlasts_outage=True)
         try:
             stream = client.stream_content(read, on_progress=on_progress)
         except NoSpace:

@@ -9,7 +9,6 @@ import dataclasses
 import errno
 import os
 import stat
-import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
 from functools import partial
@@ -27,7 +26,6 @@ from gossipcache.client.export.fetching import (
     fetch_content,
     get_scratch_directory,
     open_scratch_file_near,
-    shorten_timeout,
 )
 from gossipcache.client.export.plan import MIN_COMPARED_BYTES
 from gossipcache.errors import (
@@ -78,15 +76,12 @@ def fetch_and_write(
     fetch = build_fetch_request(request, find_plain_device(path))
     if not request.dry_run:
         fetch = describe_disk(fetch, path)
-    started = time.monotonic()
     # Import these modules while we wait for the node.
     with closing(ThreadCall(partial(_import_writers, is_directory=is_dir(path)))):
         unverified = replace(fetch, defer_verification=True)
         outcome = _fetch_and_write_once(client, request, unverified, on_progress, check_output)
     if isinstance(outcome, CorruptCopy):
         # The node repairs its copy if it verifies that before it responds.
-        timeout_s = shorten_timeout(fetch.timeout_s, time.monotonic() - started)
-        fetch = replace(fetch, timeout_s=timeout_s)
         outcome = _fetch_and_write_once(client, request, fetch, on_progress, check_output)
     if isinstance(outcome, CorruptCopy):
         raise outcome.error

@@ -10,6 +10,7 @@ import msgspec
 
 from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import ensure_node_listening
+from gossipcache.client.deadline import Deadline
 from gossipcache.client.export.command import export, resolve_output
 from gossipcache.client.export.destination import is_regular_destination
 from gossipcache.client.warnings import warning_handler
@@ -56,7 +57,7 @@ def serve_export(channel: SenderChannel, message: Export) -> None:
     """Run the export, if this machine is a member of the sender's cluster."""
     job = msgspec.msgpack.decode(message.job, type=ExportJob, dec_hook=_decode_path)
     warning_handler.set(channel.warn)
-    client = ControlClient(resolve_home(None))
+    client = ControlClient(resolve_home(None)).with_deadline(Deadline(job.request.timeout_s))
     _check_member(client, job, message.host)
     try:
         result = _export(channel, client, job)

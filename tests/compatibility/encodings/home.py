@@ -20,6 +20,7 @@ from gossipcache.client.checkout_repair import (
     _load_records,
     _save_records,
 )
+from gossipcache.client.deadline import Deadline
 from gossipcache.client.user_service import UserService
 from gossipcache.daemon.token_file import parse_token_file
 from gossipcache.dht.membership.member import SavedMember, SavedMembers
@@ -176,7 +177,7 @@ def _check_out(home: Home) -> None:
     query = TaskQuery("team/.my model.bin", "tag", "blake3:" + make_noise(32).hex())
     store = StoreLookup({}, 100, (), {})
     checkouts = CheckoutCache(home.checkouts_path)
-    path = checkouts.get_or_create(query, 7, write, lambda _ids: store, None)
+    path = checkouts.get_or_create(query, 7, write, lambda _ids: store, Deadline(0).check)
     path.with_name(".stamps").unlink()  # It contains inode numbers, and has a sample of its own.
 
 

@@ -1,0 +1,58 @@
+"""The time limit of a call, which all of its waits share."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from gossipcache.errors import TimedOut, UsageError
+from gossipcache.model.hints import LONGER_TIMEOUT_HINT
+from gossipcache.requests import MAX_TIMEOUT_S
+
+
+class Deadline:
+    """The time `timeout_s` from now. None means never, and 0 or less means now, as in Trio."""
+
+    def __init__(self, timeout_s: float | None = None) -> None:
+        if timeout_s is None:
+            timeout_s = math.inf
+        elif math.isnan(timeout_s):
+            raise UsageError("invalid timeout_s: nan", "pass a number of seconds, or None")
+        # The node takes no longer timeouts. `float` also converts the scalars of NumPy.
+        self._timeout_s = math.inf if timeout_s > MAX_TIMEOUT_S else float(timeout_s)
+        self.restart()
+
+    def restart(self) -> None:
+        """Allow the whole time again."""
+        self._started_at = time.monotonic()
+
+    @property
+    def elapsed_s(self) -> float:
+        return time.monotonic() - self._started_at
+
+    @property
+    def remaining_s(self) -> float:
+        """The time that is left. It is negative after the deadline, and infinite without one."""
+        return self._timeout_s - self.elapsed_s
+
+    def check(self, action: str) -> None:
+        """Raise `TimedOut` if no time is left for `action`, which is a verb phrase."""
+        if self.remaining_s <= 0:
+            message = f"cannot {action}: timed out after {self._timeout_s:g} s"
+            raise TimedOut(message, LONGER_TIMEOUT_HINT)
+
+    def delegate(self, action: str) -> float | None:
+        """Return the `timeout_s` for another process that is to perform `action`, or raise."""
+        # Its errors quote the value, so we count in whole tenths of a second.
+        timeout_s = self._timeout_s - math.floor(10 * self.elapsed_s) / 10
+        self.check(action)
+        return None if timeout_s == math.inf else timeout_s
+
+    @contextmanager
+    def pause(self) -> Iterator[None]:
+        """Do not count the time that the block takes."""
+        elapsed_s = self.elapsed_s
+        yield
+        self._started_at = time.monotonic() - elapsed_s

@@ -1,0 +1,180 @@
+"""The waits of a call that `tests/promises/test_library.py` does not reach."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from threading import Timer, get_ident
+
+import pytest
+
+from gossipcache import Cache, Progress, send
+from gossipcache.cli.app import main
+from gossipcache.client import api
+from gossipcache.client.export.command import build_export_request
+from gossipcache.client.export.turns import take_turn
+from gossipcache.daemon import listeners
+from gossipcache.errors import TimedOut, UsageError
+from gossipcache.home.directory import Home
+from gossipcache.home.file_lock import FileLock
+from gossipcache.httpd import connection
+from gossipcache.requests import ImportRequest, TaskQuery
+from tests.embedded import EmbeddedDaemon
+
+MIB = 2**20
+
+
+def test_get_times_out_when_another_caller_writes_checkout(
+    daemon: EmbeddedDaemon, cache: Cache
+) -> None:
+    path = cache.get(cache.import_bytes(b"data", "x").name)
+    with FileLock(path.with_name(".lock")) as lock:
+        assert lock.acquire(0)
+        with pytest.raises(TimedOut):
+            cache.get("x", timeout_s=0.2)
+
+
+def test_call_times_out_when_another_process_starts_node(tmp_path: Path) -> None:
+    home = Home(tmp_path / "home")
+    home.prepare()
+    started_at = time.monotonic()
+    with home.lock_startup(), pytest.raises(TimedOut):
+        Cache(home.path).stat("x", timeout_s=0.2)
+    assert time.monotonic() - started_at < api.RESPONSE_GRACE_S
+
+
+def test_import_times_out_when_fifo_has_no_writer(cache: Cache, tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "fifo")
+    with pytest.raises(TimedOut):
+        cache.import_file(tmp_path / "fifo", timeout_s=0.2)
+
+
+def test_watch_goes_on_after_timeout(cache: Cache) -> None:
+    versions = cache.watch("x", timeout_s=0.5)
+    with pytest.raises(TimedOut):
+        next(versions)
+    digest = cache.import_bytes(b"data", "x").digest
+    assert next(versions).digest == digest
+
+
+@pytest.mark.slow
+def test_open_file_outlives_its_timeout_when_no_single_wait_does(daemon: EmbeddedDaemon) -> None:
+    timeout_s, content = 3.0, os.urandom(4 * MIB)
+    peer = daemon.add_peer(settings={"transfer.upload_rate": "700KiB"})
+    with peer.cache.open("x", "wb", timeout_s=timeout_s) as file:
+        file.write(content[: 2 * MIB])
+        time.sleep(timeout_s + 0.1)
+        file.write(content[2 * MIB :])
+    started_at = time.monotonic()
+    with daemon.cache.open("x", timeout_s=timeout_s) as reader:
+        assert reader.read() == content
+    assert time.monotonic() - started_at > timeout_s
+
+
+@pytest.mark.slow
+def test_command_times_out_when_own_node_is_frozen(
+    daemon: EmbeddedDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(api, "RESPONSE_GRACE_S", 0.1)
+    (tmp_path / "tree").mkdir()
+    daemon.freeze()
+    for command in (
+        ["import", str(tmp_path / "tree")],
+        ["export", "x/", str(tmp_path / "out")],
+        ["once", "-i", "x", "-O", str(tmp_path / "out"), "true"],
+        ["delete", "--prefix", "x"],
+        ["cp", "x", "y"],
+        ["push", "x", "--to", "all"],
+    ):
+        name, *words = command
+        arguments = ["--home", str(daemon.home.path), name, "--timeout", "0.1s", *words]
+        assert main(arguments) == TimedOut.exit_code, name
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda cache: cache.import_file(__file__, ttl_s=0),
+        lambda cache: cache.import_bytes(b"", "x", ttl_s=0),
+        lambda cache: cache.open("x", "wb", ttl_s=0),
+        lambda cache: cache.get_or_create("x", Path.touch, ttl_s=0),
+    ],
+)
+def test_ttl_of_zero_is_refused(cache: Cache, call: Callable[[Cache], object]) -> None:
+    with pytest.raises(UsageError):
+        call(cache)
+
+
+def test_send_expires_at_once_when_no_time_is_left() -> None:
+    with pytest.raises(TimedOut):
+        send(__file__, "host:", rsh="false", timeout_s=0)
+
+
+def test_call_waits_within_deadline_when_node_has_no_free_connection(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(listeners, "MAX_LOCAL_CONNECTIONS", 1)
+    monkeypatch.setattr(connection, "CONNECTION_SLOT_TIMEOUT_S", 0.05)
+    with EmbeddedDaemon(Home(tmp_path / "home")) as daemon:
+        upload = api.ControlClient(daemon.home).start_upload(ImportRequest(cid="x"))
+        with closing(upload), pytest.raises(TimedOut):
+            daemon.cache.pins(timeout_s=0.5)
+        assert daemon.cache.pins() == ()
+
+
+@contextmanager
+def expect_alarm(error: Exception) -> Iterator[None]:
+    """Raise `error` from a signal handler during the block, and expect it to come out."""
+
+    def give_up(*_: object) -> None:
+        raise error
+
+    previous = signal.signal(signal.SIGUSR1, give_up)
+    timer = Timer(0.5, signal.pthread_kill, (get_ident(), signal.SIGUSR1))
+    timer.start()
+    try:
+        with pytest.raises(type(error)) as caught:
+            yield
+    finally:
+        timer.cancel()
+        timer.join()
+        signal.signal(signal.SIGUSR1, previous)
+    assert caught.value is error
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("error", [TimeoutError(), ValueError()], ids=repr)
+def test_exception_of_signal_handler_passes_through(
+    daemon: EmbeddedDaemon, cache: Cache, tmp_path: Path, error: Exception
+) -> None:
+    file = cache.open("written", "wb")
+    file.write(bytes(2 * MIB))
+    daemon.freeze()
+    with expect_alarm(error):
+        file.write(bytes(8 * MIB))
+    with expect_alarm(error):
+        next(cache.watch("x"))
+    with expect_alarm(error):
+        cache.export("x", tmp_path / "out", timeout_s=30)
+    rival = build_export_request(TaskQuery("x"), str(tmp_path / "out"))
+    with take_turn(api.ControlClient(daemon.home), rival, None), expect_alarm(error):
+        cache.export("x", tmp_path / "out")
+
+
+def test_exception_of_progress_callback_passes_through(
+    daemon: EmbeddedDaemon, cache: Cache, tmp_path: Path
+) -> None:
+    def log_to_missing_file(_progress: Progress) -> None:
+        (tmp_path / "missing/log").touch()
+
+    (tmp_path / "tree").mkdir()
+    (tmp_path / "tree/file").write_bytes(b"data")
+    daemon.add_peer().put("x", os.urandom(MIB))
+    with pytest.raises(FileNotFoundError):
+        cache.import_file(tmp_path / "tree", progress=log_to_missing_file)
+    with pytest.raises(FileNotFoundError):
+        cache.get("x", progress=log_to_missing_file)
