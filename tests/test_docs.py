@@ -14,6 +14,7 @@ from pathlib import Path
 import click
 import pytest
 
+from gossipcache import __version__
 from gossipcache.cli.app import cli
 from gossipcache.home.settings import load_settings
 from sim.runner.discovery import load_scenarios
@@ -113,3 +114,8 @@ def test_systemd_unit_passes_verification(tmp_path: Path) -> None:
         ["systemd-analyze", "verify", unit], capture_output=True, text=True, check=False
     )
     assert (result.returncode, result.stderr) == (0, "")
+
+
+def test_chart_defaults_to_image_of_this_release() -> None:
+    chart = (ROOT / "deploy/helm/gossipcache/Chart.yaml").read_text()
+    assert f'appVersion: "{__version__}"' in chart.splitlines()

@@ -1,7 +1,8 @@
 # See docs/how-to/kubernetes.md.
 
-# An image built from deploy/container/Containerfile.
-image: gossipcache:latest
+# An image built from deploy/container/Containerfile. The default is that of the release, which is
+# gossipcache with the chart's appVersion as its tag.
+image: ""
 imagePullSecrets: []
 
 # An existing Secret with the cluster secret under the key `secret`. The default is to generate one.

@@ -48,7 +48,7 @@ spec:
       {{- end }}
       containers:
         - name: gossipcache
-          image: {{ .Values.image }}
+          image: {{ .Values.image | default (printf "gossipcache:%s" .Chart.AppVersion) }}
           args:
             - node
             - run
@@ -145,7 +145,7 @@ spec:
             - { name: scratch, mountPath: /tmp }
         {{- if .Values.containerd.enabled }}
         - name: containerd-mirror
-          image: {{ .Values.image }}
+          image: {{ .Values.image | default (printf "gossipcache:%s" .Chart.AppVersion) }}
           command: [sh, -c, {{ .Files.Get "files/containerd-mirror.sh" | toJson }}, containerd-mirror]
           args: {{ toJson $gateway.ociOrigins }}
           workingDir: /run/certs.d
