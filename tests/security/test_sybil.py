@@ -71,9 +71,9 @@ def test_fake_announcements_do_not_allow_evicting_last_copy() -> None:
         await world.import_content("n0", "model", 10_000)
         stored = get_current(world, "n0", "model")
         for key in ("n1", "n2"):
-            announcer = world.node(key).services.announcer
-            announcer.announce(make_entry(stored.signed))
-            await announcer.flush(stored.task_id, 5.0)
+            scheduler_client = world.node(key).services.scheduler_client
+            scheduler_client.announce(make_entry(stored.signed))
+            await scheduler_client.flush(stored.task_id, 5.0)
         assert not await delete_local(world, "n0", "model")
         await world.export("n2", "model", sync=True)
         assert await delete_local(world, "n0", "model")

@@ -66,7 +66,7 @@ class CopyConfirmer:
     membership: MembershipService
     members: Members
     trust: TrustStore
-    announcer: SchedulerClient
+    scheduler_client: SchedulerClient
     store: Store
     catalog: Catalog
 
@@ -148,7 +148,7 @@ class CopyConfirmer:
 
     async def _create_checks(self, required_counts: Mapping[Reference, int]) -> list[CopyCheck]:
         task_ids = [item.task_id for item, count in required_counts.items() if count]
-        copies = await self.announcer.find_copies(task_ids, RPC_TIMEOUT_S)
+        copies = await self.scheduler_client.find_copies(task_ids, RPC_TIMEOUT_S)
         checks = []
         for item, count in required_counts.items():
             holders = self.select_holders(item, copies.get(item.task_id, ()))

@@ -57,7 +57,7 @@ def _iter_stray_sessions(cluster: SimCluster) -> Iterator[tuple[str, SessionStat
     """Yield (reader name, session, owner name) for each session that is not with its owner."""
     for name in cluster.serving_names():
         services = cluster.node(name).services
-        for running in services.announcer._sessions.values():
+        for running in services.scheduler_client._sessions.values():
             session = running._state
             replicas = services.membership.ring().replicas(session.task_id)
             owner = next(filter(services.membership.is_alive, replicas), None)

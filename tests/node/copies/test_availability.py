@@ -188,7 +188,7 @@ def test_export_waits_for_late_announcement() -> None:
         await world.import_content("n0", "report", SIZE)
         publisher = world.node("n0").services
         stored = get_current(world, "n0", "report")
-        publisher.announcer.withdraw(stored.task_id)
+        publisher.scheduler_client.withdraw(stored.task_id)
         await trio.sleep(10.0)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(world.export, "n1", "report")

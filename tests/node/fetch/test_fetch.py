@@ -186,7 +186,7 @@ def test_batch_export_fetches_inline_from_holder() -> None:
         ]
         assert get_metric(world, "n0", "inline_sent_bytes") == 200 * 4096
         assert get_metric(world, "n0", "piece_sent_bytes") == 0
-        announced = world.node("n4").services.announcer
+        announced = world.node("n4").services.scheduler_client
         await trio.sleep(1.0)
         tasks = list(world.node("n4").services.store.catalog.iter_current())
         assert len(tasks) == 200

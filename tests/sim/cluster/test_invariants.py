@@ -103,7 +103,7 @@ def test_unretrievable_acknowledged_task_is_reported() -> None:
         await cluster.wait_converged(ctx.nodes)
         # Stop announcing the only copy, after the new epoch has had it announced again.
         await trio.sleep(10)
-        cluster.node("n0").services.announcer.withdraw(derive_task_id("a", ""))
+        cluster.node("n0").services.scheduler_client.withdraw(derive_task_id("a", ""))
         await trio.sleep(1)
 
     assert any("acknowledged task" in violation for violation in run_test_scenario(body).violations)
