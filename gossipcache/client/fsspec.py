@@ -412,13 +412,15 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
             raise ValueError(f"invalid maxdepth: {maxdepth}")
         tasks: list[ClusterEntry] = []
         literals: list[str] = []
+        is_whole = recursive and maxdepth is None  # Otherwise a pattern matches single files.
         for item in map(stringify_path, [path] if isinstance(path, str | os.PathLike) else path):
             if not self._is_pattern(item):
                 tasks += self._select_tasks(item, recursive=recursive, maxdepth=maxdepth)
                 literals.append(item)
                 continue
-            is_whole = recursive and maxdepth is None  # Otherwise the matches are single files.
-            for match in self._expand_pattern(item, recursive=recursive, maxdepth=maxdepth):
+            for match in self._expand_pattern(
+                item, recursive=recursive, maxdepth=maxdepth, is_whole=is_whole
+            ):
                 tasks += self._select_tasks(match, recursive=is_whole, maxdepth=None)
                 literals.append(match)
         self._check_paths_vanish("delete", tasks, literals)
@@ -463,12 +465,14 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
                 return {file.path.partition("/")[0] for file in self._cache.files(name, tag)}
         return set()
 
-    def _expand_pattern(self, pattern: str, *, recursive: bool, maxdepth: int | None) -> list[str]:
+    def _expand_pattern(
+        self, pattern: str, *, recursive: bool, maxdepth: int | None, is_whole: bool
+    ) -> list[str]:
         """Return the paths that `rm` deletes for a glob pattern."""
         matches = self.glob(pattern, maxdepth=maxdepth, detail=True)
         if not matches:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), pattern)
-        if recursive and maxdepth is None:
+        if is_whole:
             return [path for path in matches if self._parent(path) not in matches]
         expanded = self.expand_path(pattern, recursive, maxdepth)
         return [path for path in expanded if not self.isdir(path)]

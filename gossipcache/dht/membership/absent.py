@@ -33,7 +33,7 @@ class AbsentMembers:
         self._members = {member.node_id: member for member in saved_members}
 
     def __iter__(self) -> Iterator[SavedMember]:
-        return iter(list(self._members.values()))
+        return iter(self._members.values())
 
     def add(self, member: SavedMember) -> None:
         """Put `member` first. Drop any other with its addresses, and those that no longer fit."""

@@ -582,7 +582,9 @@ class MembershipService:
         )
         listed = tuple(member for member in saved if not self.is_forgotten(member.node_id))
         live = [member for member in listed if self.is_alive(member.node_id)]
-        trusted = [member for member in live if self._is_worth_redialing(member.node_id)]
+        # A member that was forgotten while it was a suspect is still live.
+        remembered = [member for member in live if member.node_id not in self._forgotten]
+        trusted = [member for member in remembered if self._is_worth_redialing(member.node_id)]
         last_seen = (*trusted[:MAX_SAVED_LIVE_MEMBERS], *self.absent)
         return SavedMembers(listed, last_seen[:MAX_ABSENT_MEMBERS])
 
@@ -590,7 +592,7 @@ class MembershipService:
         """Return whether a member is trusted, and so may be a scheduler when it is back."""
         if not self._trust.cluster.requires_admission or node_id == self._identity.node_id:
             return False
-        return self._trust.is_trusted(node_id) and node_id not in self._forgotten
+        return self._trust.is_trusted(node_id)
 
     def on_connection_refused(self, node_id: NodeId) -> None:
         """Report a refused or reset connection, which suggests that the node has crashed."""
