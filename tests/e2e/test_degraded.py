@@ -138,7 +138,7 @@ def test_repeated_import_survives_changes_that_did_not_see_it(tmp_path: Path) ->
         first, second = cluster.start(2)
         wait_until(lambda: len(first.ring("deleted")["schedulers"]) == 2, "both keep records")
         for cid in ("deleted", "replaced"):
-            digest = first.import_file(kept, cid)["digest"]
+            first.import_file(kept, cid)
         second.kill()
         first.delete("deleted")
         first.import_file(offline, "replaced", replace=True)
@@ -150,9 +150,12 @@ def test_repeated_import_survives_changes_that_did_not_see_it(tmp_path: Path) ->
         cluster.restart(first)
 
         cache = Cache(first.home.path)
-        wait_until(lambda: len(cache.list("replaced")) == 2, "the replace is a conflict copy")
-        for cid in ("deleted", "replaced"):
-            assert first.stat(cid)["digest"] == digest
+        wait_until(lambda: len(cache.list("replaced")) == 2, "one write is a conflict copy")
+        # Neither write had a quorum, so the one that is replayed first keeps the name.
+        contents = {cache.read("replaced", tag=entry.tag) for entry in cache.list("replaced")}
+        assert contents == {kept.read_bytes(), offline.read_bytes()}
+        wait_until(lambda: cache.exists("deleted"), "the import outlives the deletion")
+        assert cache.read("deleted") == kept.read_bytes()
 
 
 @pytest.mark.slow
