@@ -47,7 +47,12 @@ from gossipcache.client.export.command import build_export_request, export
 from gossipcache.client.export.destination import is_stdout
 from gossipcache.client.http import PipeChunk
 from gossipcache.client.name_lookup import look_up_name, strip_trailing_slash
-from gossipcache.client.sources import ImportSource, check_stdin_not_at_eof, choose_name
+from gossipcache.client.sources import (
+    IDLE_POLL_INTERVAL_MS,
+    ImportSource,
+    check_stdin_not_at_eof,
+    choose_name,
+)
 from gossipcache.errors import (
     EntryNotFound,
     GossipcacheError,
@@ -80,7 +85,6 @@ from gossipcache.requests import (
 )
 
 STDIN_CHUNK_BYTES = 1024 * 1024
-STDIN_POLL_INTERVAL_MS = 500
 MAX_BATCH_FILES = 1000
 MAX_PATHS_IN_WARNING = 3
 
@@ -534,7 +538,7 @@ def _iter_stdin_chunks(bar: ProgressBar) -> Iterator[bytes | PipeChunk]:
             with suppress(OSError):  # Linux caps the size at /proc/sys/fs/pipe-max-size.
                 fcntl.fcntl(0, fcntl.F_SETPIPE_SZ, STDIN_CHUNK_BYTES)
         while True:
-            if not poller.poll(STDIN_POLL_INTERVAL_MS):
+            if not poller.poll(IDLE_POLL_INTERVAL_MS):
                 yield b""
                 continue
             chunk = _peek_stdin_pipe() if is_pipe else os.read(0, STDIN_CHUNK_BYTES)

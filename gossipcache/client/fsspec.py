@@ -458,10 +458,8 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         """Return the children that a directory task gives the path `name`, if any does."""
         with suppress(FileNotFoundError), _translate_errors(name):
             # Unlike `stat` and `files`, this needs no reachable copy of a single file.
-            if (
-                self._cache._start_call(None).send(ResolveRequest(TaskQuery(name, tag))).kind
-                == "tree"
-            ):
+            resolved = self._cache._start_call(None).send(ResolveRequest(TaskQuery(name, tag)))
+            if resolved.kind == "tree":
                 return {file.path.partition("/")[0] for file in self._cache.files(name, tag)}
         return set()
 

@@ -252,7 +252,7 @@ class HttpConnection:
         """
         size = part.size_bytes if isinstance(part, PipeChunk) else memoryview(part).nbytes
         if not size:
-            return self._is_peer_reading()
+            return self._may_keep_sending()
         head, end = b"%x\r\n" % size, b"\r\n"
         if isinstance(part, PipeChunk) or size > MAX_COALESCED_CHUNK_BYTES:
             return self._send(head, part, end)
@@ -280,8 +280,8 @@ class HttpConnection:
             return False
         return True
 
-    def _is_peer_reading(self) -> bool:
-        """Return whether the node has kept the connection open, without consuming its response."""
+    def _may_keep_sending(self) -> bool:
+        """Return whether the connection is open and time is left. This consumes no response."""
         assert self._socket is not None
         assert self._stream is not None
         poller = select.poll()
@@ -369,7 +369,8 @@ class _SocketStream(io.RawIOBase):
 
     def send_all(self, data: ReadableBuffer, fds: Sequence[int] = ()) -> None:
         """Send the bytes in `data`, with the descriptors `fds` attached to the first."""
-        ancillary, sent = pack_fds(*fds) if fds else [], 0
+        ancillary = pack_fds(*fds) if fds else []
+        sent = 0
         with memoryview(data) as view:
             while sent < len(view):
                 try:

@@ -60,9 +60,10 @@ def get_host_name() -> str:
 
 def find_python() -> str:
     """Return our interpreter. A server that embeds Python puts itself in `sys.executable`."""
-    python = Path(sys.exec_prefix, "bin", "python{}.{}".format(*sys.version_info))
-    is_embedded = not Path(sys.executable or "").name.startswith("python")
-    return str(python) if is_embedded and python.exists() else sys.executable
+    if Path(sys.executable or "").name.startswith("python"):
+        return sys.executable
+    embedded_python = Path(sys.exec_prefix, "bin", "python{}.{}".format(*sys.version_info))
+    return str(embedded_python) if embedded_python.exists() else sys.executable
 
 
 def read_boot_id() -> str:
