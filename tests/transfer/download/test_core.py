@@ -431,6 +431,14 @@ def core_with_super_seeder(*others: NodeId) -> DownloadCore:
     return core
 
 
+def test_former_super_seeder_is_dropped_after_other_former_parents() -> None:
+    core = core_with_super_seeder(B, C)
+    effects = core.handle_event(ParentsAssigned((C, D, E, F)), 0.0)
+    assert [effect for effect in effects if isinstance(effect, DropParent)] == [
+        DropParent(B, "replaced")
+    ]
+
+
 def test_partial_parent_is_preferred_over_super_seeder() -> None:
     core = core_with_super_seeder(B)
     core.handle_event(ParentHasPieces(B, 0b11), 0.0)

@@ -160,6 +160,7 @@ def test_unserved_suggestions_are_reassigned_when_child_leaves() -> None:
     seeder = make_seeder(ANNE, BERT, CARL)
     seeder.next_suggestion(ANNE)
     seeder.record_request(ANNE, 0)
+    seeder.finish_request(ANNE, lost=0)
     seeder.remove_child(ANNE)
     assert seeder.next_suggestion(BERT) == 0b1111
 
@@ -175,12 +176,21 @@ def test_each_piece_is_suggested_to_only_one_active_child() -> None:
     assert not suggested[ANNE] & suggested[BERT]
 
 
-def test_recent_pieces_of_departed_child_are_suggested_again() -> None:
+def test_recent_pieces_are_suggested_again_when_child_leaves_during_a_request() -> None:
     seeder = make_seeder(ANNE, BERT, CARL)
-    serve_pieces(seeder, ANNE, EVERYTHING)
+    serve_pieces(seeder, ANNE, EVERYTHING >> 1)
+    seeder.record_request(ANNE, PIECES - 1)
     assert seeder.next_suggestion(BERT) == 0
+    seeder.finish_request(ANNE, lost=PIECES - 1)
     seeder.remove_child(ANNE)
     assert seeder.next_suggestion(BERT) == 0b1111 << PIECES - MAX_RECENT_REQUESTS
+
+
+def test_pieces_are_not_suggested_again_when_their_child_has_finished() -> None:
+    seeder = make_seeder(ANNE, BERT, CARL)
+    serve_pieces(seeder, ANNE, EVERYTHING)
+    seeder.remove_child(ANNE)
+    assert seeder.next_suggestion(BERT) == 0
 
 
 def test_lost_piece_is_suggested_again() -> None:
