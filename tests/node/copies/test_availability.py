@@ -12,7 +12,12 @@ from gossipcache.cli.output import adapt_to_shell
 from gossipcache.dht.records.reads import (
     Confirmed,
 )
-from gossipcache.errors import EntryNotFound, GossipcacheError, NodeUnreachable, TimedOut
+from gossipcache.errors import (
+    EntryNotFound,
+    EntryUnknown,
+    GossipcacheError,
+    TimedOut,
+)
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId
 from gossipcache.model.results import ClockOffset
@@ -304,6 +309,34 @@ def test_one_fast_clock_does_not_expire_task() -> None:
     run_in_cluster(test)
 
 
+@pytest.mark.parametrize("restarts", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_missing_name_is_not_found_when_only_a_peer_is_off(restarts: bool) -> None:
+    async def test(world: SimCluster) -> None:
+        await trio.sleep(60.0)  # The member list is saved.
+        await world.kill("n1")
+        if restarts:  # It has not noticed the peer's death, and so tries to join it.
+            await world.kill("n0")
+            await world.start("n0")
+        await trio.sleep(60.0)
+        with pytest.raises(EntryNotFound) as caught:
+            await world.run_on_node("n0", lambda node: node.stat(query("report")))
+        assert not isinstance(caught.value, EntryUnknown)
+
+    run_in_cluster(test, nodes=1, peers=1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("nodes", "peers"), [(1, 1), (2, 0)], ids=["peer", "scheduler"])
+def test_missing_name_is_not_ruled_out_when_node_is_cut_off(nodes: int, peers: int) -> None:
+    async def test(world: SimCluster) -> None:
+        await FaultInjector(world).inject(Isolation(node="n1", for_s=FOREVER_S))
+        await trio.sleep(60.0)
+        with pytest.raises((EntryUnknown, TimedOut)):
+            await world.run_on_node("n1", lambda node: node.stat(query("report")))
+
+    run_in_cluster(test, nodes=nodes, peers=peers)
+
+
 @pytest.mark.slow
 def test_stat_qualifies_miss_when_isolated() -> None:
     async def test(world: SimCluster) -> None:
@@ -384,16 +417,6 @@ def test_stat_finds_empty_file_without_live_holder() -> None:
         assert (await world.stat("n1", "empty")).holders == ()
 
     run_in_cluster(test)
-
-
-def test_stat_does_not_report_name_as_missing_when_all_other_members_are_dead() -> None:
-    async def test(world: SimCluster) -> None:
-        await world.kill("n1")
-        await trio.sleep(30.0)
-        with pytest.raises(NodeUnreachable):
-            await world.stat("n0", "absent")
-
-    run_in_cluster(test, nodes=1, peers=1)
 
 
 @pytest.mark.slow
