@@ -43,10 +43,12 @@ async def import_latest(
     return await world.run_on_node(machine, lambda node: node.import_file(request))
 
 
-async def export_content(world: SimCluster, machine: str, cid: str = "latest") -> bytes | None:
+async def export_content(
+    world: SimCluster, machine: str, cid: str = "latest", *, local: bool = False
+) -> bytes | None:
     """Export a name that the oracle does not know, and return its content."""
     world.machines[machine].write_user_file("out", b"")
-    request = make_export_request(cid, "out", overwrite=True, sync=True)
+    request = make_export_request(cid, "out", overwrite=True, sync=True, local=local)
     await world.run_on_node(machine, lambda node: node.export(request))
     return read(world, machine, "out")
 

@@ -139,7 +139,10 @@ class StatusReporter:
         if self.replay_failures:
             listed = format_truncated_list(list(self.replay_failures.values()))
             message = f"cannot publish changes that only this machine has: {listed}"
-            hint = "import them again, or drop each with 'gossipcache delete --local --force NAME'"
+            hint = (
+                "save each with 'gossipcache export --local NAME' and import it again, or drop it"
+                " with 'gossipcache delete --local --force NAME'"
+            )
             problems.append(ErrorReport(Conflict.code, message, hint))
         return tuple(problems)
 

@@ -5,10 +5,13 @@ from __future__ import annotations
 import pytest
 import trio
 
+from gossipcache.dht.records.mutations import TOMBSTONE_RETENTION_S
+from gossipcache.dht.records.server import PURGE_DELAY_S
 from gossipcache.errors import EntryNotFound, QuorumLost, TimedOut
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.warnings import NO_QUORUM_WARNING
 from gossipcache.protocol.index import compute_sha256_cid
+from sim.network.impairment import Impairment
 from tests.node.harness import (
     PIECE_BYTES,
     SimCluster,
@@ -147,3 +150,35 @@ def test_read_fails_at_once_when_content_with_cache_retention_was_evicted() -> N
             await read_content(world, "n1", "evicted")
 
     run_in_cluster(test, nodes=2)
+
+
+@pytest.mark.slow
+def test_local_read_returns_own_replacement_when_it_was_refused_after_a_long_split() -> None:
+    async def test(world: SimCluster) -> None:
+        world.oracle.is_linearizable = False
+        await import_latest(world, "n0", b"draft")
+        await world.import_content("n0", "scratch", 1)
+        await export_content(world, "n3")
+        laptop_ip = frozenset([world.machines["n3"].ip])
+        lab_ips = frozenset(machine.ip for machine in world.machines.values()) - laptop_ip
+        cuts = Impairment(laptop_ip, lab_ips, loss=1.0), Impairment(lab_ips, laptop_ip, loss=1.0)
+        for cut in cuts:
+            world.fabric.add_impairment(cut)
+        await trio.sleep(35.0)
+        await import_latest(world, "n3", b"from the laptop")
+        await import_latest(world, "n0", b"from the lab")
+        await world.delete("n0", "scratch")
+
+        for name, machine in world.machines.items():
+            await world.kill(name)
+            machine.wall_clock.ahead_s += 2 * TOMBSTONE_RETENTION_S
+        await world.start_all(world.machines)
+        await trio.sleep(PURGE_DELAY_S + 50.0)
+        for cut in cuts:
+            world.fabric.remove_impairment(cut)
+        await trio.sleep(90.0)
+
+        assert await export_content(world, "n3") == b"from the lab"
+        assert await export_content(world, "n3", local=True) == b"from the laptop"
+
+    run_in_cluster(test, nodes=4)
