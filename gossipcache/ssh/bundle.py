@@ -136,6 +136,18 @@ def pack_numpy() -> bytes:
     return _pack(files, NUMPY_SIZES)
 
 
+def pack_runtime_with_numpy() -> bytes:
+    """Return both of the above as one archive, which can replace a copy in a single step."""
+    files = {}
+    for packed in (pack_runtime(), pack_numpy()):
+        with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
+            for member in archive:
+                content = archive.extractfile(member)
+                assert content is not None
+                files[member.name] = content.read()
+    return _pack(files)
+
+
 def pack_source() -> bytes:
     """Return a tar.gz archive for any host that has Python and a package index."""
     # The host's Python may need other dependencies than ours, so the versions only constrain.

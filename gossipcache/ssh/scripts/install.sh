@@ -56,7 +56,9 @@ keep_numpy() {
         target=$draft/new${entry#"$build"}
         [ -e "$target" ] || cp -R "$entry" "$target" || true
     done
-    is_intact "$draft/new" || rm -rf "$draft"/new/packages/numpy*
+    # The old copy may have had another version of Python.
+    is_intact "$draft/new" && "$draft/new/bin/python" -I -c "import numpy" && return
+    rm -rf "$draft"/new/packages/numpy*
 }
 
 # Argument: a copy. Lists the symlinks that protect it; see `system.build.protect_copy`.
