@@ -497,7 +497,7 @@ class ControlClient:
             return min(own_deadline.remaining_s, self.deadline.remaining_s + grace_s)
 
         target = _build_request_target(path, query)
-        retry_until = time.monotonic() + CONNECTION_SLOT_TIMEOUT_S
+        retry_until = math.inf
         self.deadline.check(_SEND_ACTION)
         while time.monotonic() < retry_until:
             connection = self._pool.acquire() or self._open_connection()
@@ -530,6 +530,8 @@ class ControlClient:
                 raise NodeUnreachable(
                     f"unexpected HTTP status from the node: {http_response.status}"
                 )
+            # This counts from the first failure, because a long poll may have waited for minutes.
+            retry_until = min(retry_until, time.monotonic() + CONNECTION_SLOT_TIMEOUT_S)
             self.back_off(_SEND_ACTION)
         raise Busy(
             f"cannot {_SEND_ACTION}: it has too many connections", "make fewer calls at once"

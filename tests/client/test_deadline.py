@@ -23,6 +23,7 @@ from gossipcache.home.directory import Home
 from gossipcache.home.file_lock import FileLock
 from gossipcache.httpd import connection
 from gossipcache.requests import ImportRequest, TaskQuery
+from tests.e2e.cluster import LIMIT_S, BackgroundCall, create_cluster
 from tests.embedded import EmbeddedDaemon
 
 MIB = 2**20
@@ -59,6 +60,26 @@ def test_watch_goes_on_after_timeout(cache: Cache) -> None:
         next(versions)
     digest = cache.import_bytes(b"data", "x").digest
     assert next(versions).digest == digest
+
+
+@pytest.mark.slow
+def test_watch_goes_on_when_node_crashes_after_a_long_wait(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    slot_timeout_s = 2.0
+    monkeypatch.setattr(api, "CONNECTION_SLOT_TIMEOUT_S", slot_timeout_s)
+    with create_cluster(tmp_path) as cluster:
+        node = cluster.add()
+        with Cache(node.home.path, start=False) as cache:
+            cache.import_bytes(b"old", "x")
+            versions = cache.watch("x", timeout_s=LIMIT_S)
+            next(versions)
+            waiting = BackgroundCall(lambda: {"digest": next(versions).digest})
+            time.sleep(slot_timeout_s + 0.5)
+            node.kill()
+            cluster.restart(node)
+            digest = cache.import_bytes(b"new", "x", replace=True).digest
+            assert waiting.result() == {"digest": digest}
 
 
 @pytest.mark.slow
