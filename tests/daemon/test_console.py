@@ -1,4 +1,4 @@
-"""Tests for the web console's HTTP routes. The browser tests are in `console.py`."""
+"""Tests for the web console's HTTP routes. For its page, see `test_console_browser.py`."""
 
 from __future__ import annotations
 

@@ -33,12 +33,14 @@ from cryptography.hazmat.primitives.asymmetric import ec, utils
 from gossipcache.testing import cluster
 from tests.e2e.cluster import wait_until
 from tests.fakes.origin import FakeOrigin, OriginRequest, OriginResponse
-from tests.gateway.clients import ctr, layout, run  # noqa: F401
 from tests.gateway.conftest import GatewayClient
 from tests.gateway.oci.test_api import IMAGE, digest_of
 from tests.gateway.oci.test_mirror import FakeRegistry
 from tests.gateway.s3.test_mirror import SECRET_KEY, FakeBucket
+from tests.gateway.test_clients import ctr, layout, run  # noqa: F401
 from tests.gateway.test_tls import create_certificate
+
+pytestmark = [pytest.mark.external, pytest.mark.clients]
 
 NODES = 5
 MAX_OVERHEAD_BYTES = 200_000

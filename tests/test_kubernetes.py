@@ -28,6 +28,8 @@ from gossipcache.home.directory import Home
 from tests.e2e.cluster import random_file, wait_until
 from tests.kubelet import Pod
 
+pytestmark = [pytest.mark.external, pytest.mark.kubernetes]
+
 CHART = Path(__file__).parents[1] / "deploy" / "helm" / "gossipcache"
 PROGRAMS = ("etcd", "kube-apiserver", "kubectl", "helm")
 GATEWAY_PORT = 7811

@@ -1,6 +1,7 @@
 """Run the PyTorch examples of docs/how-to/distribute-weights.md against real nodes.
 
 Run them with `make weights`. Each test prints a transcript, and compares it with the guide's.
+Every test run collects this module, so it imports PyTorch only when one of its tests runs.
 """
 
 from __future__ import annotations
@@ -13,11 +14,7 @@ from contextlib import ExitStack, redirect_stdout
 from pathlib import Path
 
 import pytest
-import torch
-import transformers
 
-from docs.examples import trainer as trainer_example
-from docs.examples.worker import hash_weights
 from gossipcache import Cache
 from tests.e2e.cluster import Cluster, Node, create_cluster
 from tests.e2e.example_process import ExampleProcess
@@ -36,10 +33,20 @@ TEXTS = (
     "A checkpoint is only useful if it outlives the machine that wrote it.",
 )
 
-pytestmark = pytest.mark.usefixtures("site_proxy")  # The first run downloads the model.
+pytestmark = [
+    pytest.mark.external,
+    pytest.mark.pytorch,
+    pytest.mark.usefixtures("site_proxy"),  # The first run downloads the model.
+]
 
-transformers.logging.disable_progress_bar()
-torch.set_num_threads(1)
+
+@pytest.fixture(scope="module", autouse=True)
+def configured_libraries() -> None:
+    import torch
+    import transformers
+
+    transformers.logging.disable_progress_bar()
+    torch.set_num_threads(1)
 
 
 class Transcript:
@@ -85,6 +92,9 @@ def stack(cluster: Cluster) -> Iterator[ExitStack]:
 def test_workers_match_trainer_after_kill_late_join_and_rollback(
     cluster: Cluster, stack: ExitStack
 ) -> None:
+    from docs.examples import trainer as trainer_example
+    from docs.examples.worker import hash_weights
+
     transcript, texts = Transcript(), iter(TEXTS)
     trainer_node, *worker_nodes = cluster.start(3)
     # The trainer runs in this process, so that we can inspect its weights and inject a bad step.
@@ -151,6 +161,8 @@ def test_workers_match_trainer_after_kill_late_join_and_rollback(
 def test_trainer_script_publishes_each_step(
     cluster: Cluster, stack: ExitStack, tmp_path: Path
 ) -> None:
+    from docs.examples import trainer as trainer_example
+
     node = cluster.add()
     (tmp_path / "texts").write_text("\n".join(TEXTS[:2]))
     trainer = ExampleProcess(stack, "trainer", node, EXAMPLES / "trainer.py", tmp_path / "texts")

@@ -25,6 +25,8 @@ from tests.fakes.origin import FakeHub
 from tests.forkserver import run_forked
 from tests.gateway.conftest import READ_TOKEN, WRITE_TOKEN, GatewayClient, write_token_file
 
+pytestmark = [pytest.mark.external, pytest.mark.browser]
+
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
 WIDE, NARROW = (1200, 640), (390, 700)
 LAPTOP = (1280, 600)

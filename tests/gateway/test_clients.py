@@ -26,6 +26,8 @@ from tests.gateway.conftest import WRITE_TOKEN, GatewayClient, write_token_file
 from tests.gateway.huggingface.test_api import import_model
 from tests.gateway.oci.test_api import digest_of
 
+pytestmark = [pytest.mark.external, pytest.mark.clients]
+
 LIMIT_S = 300.0
 """Bazel needs two minutes for its first build on a busy machine."""
 Gateways = tuple[GatewayClient, GatewayClient]
