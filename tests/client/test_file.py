@@ -104,7 +104,20 @@ def test_block_publishes_text_when_wrapper_is_collected(
     with open_writer(daemon, "x") as file:
         json.dump([1], io.TextIOWrapper(file, "ascii"))
         assert daemon.read_all() == {}
-        json.dump([2], io.TextIOWrapper(io.BufferedWriter(file), "ascii"))
+        json.dump([2], io.TextIOWrapper(file, "ascii"))
+    assert daemon.read_all() == {("x", ""): b"[1][2]"}
+
+
+# The file stays open, so Python closes the `BufferedWriter` twice. From 3.13 on, it reports that.
+@pytest.mark.filterwarnings("ignore:Exception ignored .*BufferedWriter")
+@each_opener
+def test_block_publishes_text_when_nested_wrappers_are_collected(
+    daemon: EmbeddedDaemon, open_writer: Callable[[EmbeddedDaemon, str], Any]
+) -> None:
+    with open_writer(daemon, "x") as file:
+        json.dump([1], io.TextIOWrapper(io.BufferedWriter(file), "ascii"))
+        assert daemon.read_all() == {}
+        file.write(b"[2]")
     assert daemon.read_all() == {("x", ""): b"[1][2]"}
 
 
