@@ -15,6 +15,7 @@ import pytest
 
 from gossipcache import __version__
 from gossipcache.cli.app import cli, main
+from gossipcache.errors import Conflict
 from gossipcache.home.directory import Home
 from gossipcache.system.build import compute_build_id
 from tests.cli.conftest import RunCli
@@ -66,6 +67,15 @@ def test_private_node_is_not_started_when_system_node_is_stopped(
     monkeypatch.delenv("GOSSIPCACHE_HOME", raising=False)
     assert main(command.split()) == exit_code
     assert not (tmp_path / "gossipcache").exists()
+
+
+def test_cluster_init_refuses_to_overwrite_a_recovery_file(
+    run: RunCli, home: Home, tmp_path: Path
+) -> None:
+    key = tmp_path / "recovery.key"
+    key.write_text("of another cluster")
+    assert run("cluster", "init", "--recovery-file", str(key)).code == Conflict.exit_code
+    assert (key.read_text(), home.read_credentials()) == ("of another cluster", None)
 
 
 def test_version_and_help_commands_match_flags(run: RunCli) -> None:

@@ -247,6 +247,12 @@ def test_exists_pin_and_ranged_read(cache: Cache) -> None:
         cache.read("x", offset=-1)
 
 
+def test_delete_prefix_deletes_nothing_in_a_dry_run(cache: Cache) -> None:
+    cache.import_bytes(b"a", "run/1")
+    assert [entry.name for entry in cache.delete_prefix("run/", dry_run=True).deleted] == ["run/1"]
+    assert cache.read("run/1") == b"a"
+
+
 def test_watch_yields_current_version(cache: Cache) -> None:
     imported = cache.import_bytes(b"a", "x")
     assert next(cache.watch("x")).digest == imported.digest

@@ -475,6 +475,19 @@ def test_rm_deletes_only_what_matches(
 
 
 @pytest.mark.slow
+def test_rm_file_deletes_one_file_and_takes_no_pattern(files: Any, node: LocalNode) -> None:
+    files.pipe({"a1": b"1", "a2": b"2", "d/x": b"3"})
+    with pytest.raises(FileNotFoundError):
+        files.rm_file("a*")
+    with pytest.raises(IsADirectoryError):
+        files.rm_file("d")
+    with pytest.raises(ValueError):
+        files.rm("d", recursive=True, maxdepth=0)
+    files.rm_file("a1")
+    assert list_names(node) == ["a2", "d/x"]
+
+
+@pytest.mark.slow
 def test_rm_and_mv_treat_existing_name_as_literal(files: Any, node: LocalNode) -> None:
     files.pipe({"a1": b"1", "a[1]": b"2", "a?": b"3"})
     files.mv("a[1]", "b")

@@ -463,6 +463,19 @@ def test_sync_all_error_includes_file_name(tmp_path: Path, monkeypatch: pytest.M
     assert (caught.value.errno, caught.value.filename) == (errno.EIO, str(tmp_path / "a"))
 
 
+def test_remove_fails_when_unlinking_a_file_is_denied(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def failing_unlink(_path: PurePath) -> None:
+        raise OSError(errno.EPERM, "Operation not permitted")
+
+    disk = OsDisk()
+    put(disk, tmp_path / "a", b"x")
+    monkeypatch.setattr(os, "unlink", failing_unlink)
+    with pytest.raises(PermissionError):
+        disk.remove(tmp_path / "a")
+
+
 def test_remove_on_read_only_disk_fails_only_when_path_exists(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from gossipcache.errors import Conflict, NoSpace
+from gossipcache.errors import Conflict, GossipcacheError, NoSpace
 from gossipcache.files.atomic_write import StagedOutput
 from gossipcache.files.output_options import OutputOptions
 from gossipcache.files.rename_transaction import overwrite_in_place
@@ -48,6 +48,48 @@ def test_file_created_just_before_rename_is_not_replaced(
         out.commit()
     assert harness.read(harness.root / "out") == b"theirs"
     assert list_output_names(harness) == ["out"]
+
+
+def test_output_takes_the_name_when_its_rival_is_removed_just_after_the_rename(
+    os_harness: StoreHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    target, rename = Path(os_harness.write_source("out", b"old")), OsDirHandle.rename
+
+    def racing(
+        directory: OsDirHandle, name: str, other: OsDirHandle, new: str, mode: RenameMode
+    ) -> None:
+        try:
+            rename(directory, name, other, new, mode)
+        except FileExistsError:
+            target.unlink()
+            raise
+
+    out = open_output(os_harness, overwrite=True)
+    out.write(0, b"new")
+    monkeypatch.setattr(OsDirHandle, "rename", racing)
+    out.commit()
+    assert target.read_bytes().startswith(b"new")
+    assert list_output_names(os_harness) == ["out"]
+
+
+def test_old_file_stays_when_its_exchange_fails(
+    os_harness: StoreHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    target, rename = Path(os_harness.write_source("out", b"old")), OsDirHandle.rename
+
+    def failing(
+        directory: OsDirHandle, name: str, other: OsDirHandle, new: str, mode: RenameMode
+    ) -> None:
+        if mode == "exchange":
+            raise OSError(errno.EIO, "Input/output error")
+        rename(directory, name, other, new, mode)
+
+    out = open_output(os_harness, overwrite=True)
+    monkeypatch.setattr(OsDirHandle, "rename", failing)
+    with pytest.raises((OSError, GossipcacheError)):
+        out.commit()
+    assert target.read_bytes() == b"old"
+    assert list_output_names(os_harness) == ["out"]
 
 
 def test_directory_created_just_before_rename_is_not_replaced(

@@ -171,6 +171,9 @@ def test_copy_and_move_keep_content_type_and_honor_overwrite(gateways: Gateways)
     assert send("MOVE", "a", "b", overwrite="F") == 412
     assert send("MOVE", "a", "c%20d", overwrite="F") == 201
     assert send("COPY", "a", "e") == 404
+    assert send("MOVE", "a", "b") == 404
+    conditional = {"Destination": "/cache/copied/e", "If-Match": '"other"'}
+    assert two("MOVE", "/cache/copied/b", headers=conditional).status == 400
     assert two("COPY", "/cache/copied/b", headers={"Destination": "/s3/bucket/b"}).status == 400
     for name in ("b", "c%20d"):
         got = one("GET", f"/cache/copied/{name}")
