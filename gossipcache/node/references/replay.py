@@ -154,6 +154,12 @@ class Replayer:
         """Return whether we have a write that the confirmed `record` may lack."""
         return bool(self._list_provisional(task_id) or self._find_deletion(task_id, record))
 
+    def list_failed_imports(self, task_id: TaskId) -> list[Reference]:
+        """Return the versions of a task that were imported here, and whose replay has failed."""
+        if task_id not in self.failures:
+            return []
+        return [item for item in self._list_provisional(task_id) if item.is_imported]
+
     def _list_provisional(self, task_id: TaskId) -> list[Reference]:
         # A damaged import is listed too, so that its failure is reported.
         return [
