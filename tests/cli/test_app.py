@@ -78,6 +78,10 @@ def test_cluster_init_refuses_to_overwrite_a_recovery_file(
     assert (key.read_text(), home.read_credentials()) == ("of another cluster", None)
 
 
+def test_cluster_leave_is_refused_when_node_is_no_member(run: RunCli) -> None:
+    assert run("cluster", "leave", "--force").code == Conflict.exit_code
+
+
 def test_version_and_help_commands_match_flags(run: RunCli) -> None:
     version = f"gossipcache {__version__} (build {compute_build_id()})\n"
     assert (run("--version").out, run("version").out) == (version, version)

@@ -196,7 +196,7 @@ def test_delete_prefix_keeps_entry_when_replaced_after_listing(
 
 @pytest.mark.slow
 def test_delete_prefix_reports_each_entry_when_some_fail(
-    publisher: LocalNode, monkeypatch: pytest.MonkeyPatch
+    run: RunCli, publisher: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     send, refusal = ControlClient.send, NotPermitted("refused")
 
@@ -213,6 +213,19 @@ def test_delete_prefix_reports_each_entry_when_some_fail(
     assert caught.value.failures == {("some/a", ""): refusal}
     assert caught.value.result is not None
     assert [entry.name for entry in caught.value.result.deleted] == ["some/b"]
+    assert run("delete", "--prefix", "some/", "-y").code == NotPermitted.exit_code
+
+
+@pytest.mark.slow
+def test_delete_asks_nothing_when_there_is_nothing_to_delete(
+    run: RunCli, publisher: LocalNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    publisher.import_bytes(b"data", "gone")
+    publisher.delete("gone")
+    monkeypatch.setattr("sys.stdin", FakeTerminal("n\n"))
+    assert run("delete", "--prefix", "never/").code == 0
+    for arguments in (["gone"], ["never"], ["never", "--tag", "v1"]):
+        assert run("delete", *arguments).code == EntryNotFound.exit_code
 
 
 @pytest.mark.slow

@@ -16,6 +16,7 @@ import pytest
 
 from gossipcache.client.export.update import OutputUpdate
 from gossipcache.errors import Conflict, NodeUnreachable, NoSpace
+from gossipcache.files.old_files import OldFiles
 from gossipcache.model.path_filter import PathFilter
 from tests.e2e.cluster import Node, create_cluster, random_file
 
@@ -220,6 +221,21 @@ def test_remove_first_updates_model_that_fits_once(small_lab: Lab, is_linked: bo
     result = lab.host.export("model", lab.output, remove_first=True)
     assert (result["added"], result["updated"], result["deleted"]) == (0, 4, 0)
     assert read_files(lab.output) == read_files(lab.model) | {"notes": b"kept"}
+
+
+def test_remove_first_removes_nothing_when_evicting_a_spare_copy_is_enough(
+    small_lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lab = small_lab
+    lab.source.import_file(lab.model / "shard3", "spare")
+    lab.host.export("spare", Path(os.devnull))
+    assert lab.host.stat("spare")["local"]["complete"]
+    for name in SHARDS[:2]:
+        scramble(lab.output / name)
+    monkeypatch.setattr(OldFiles, "remove", lambda _: pytest.fail("it removes the old files"))
+    lab.export(remove_first=True)
+    assert lab.is_equal()
+    assert not lab.host.stat("spare")["local"]["complete"]
 
 
 def test_remove_first_does_not_open_private_files(small_lab: Lab) -> None:

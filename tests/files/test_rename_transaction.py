@@ -72,6 +72,16 @@ def test_output_takes_the_name_when_its_rival_is_removed_just_after_the_rename(
     assert list_output_names(os_harness) == ["out"]
 
 
+def test_old_file_stays_when_staged_file_has_vanished(os_harness: StoreHarness) -> None:
+    target = Path(os_harness.write_source("out", b"old"))
+    out = open_output(os_harness, overwrite=True)
+    [staged] = target.parent.glob(".*/*")
+    staged.unlink()
+    with pytest.raises(Conflict):
+        out.commit()
+    assert target.read_bytes() == b"old"
+
+
 def test_old_file_stays_when_its_exchange_fails(
     os_harness: StoreHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -4,11 +4,16 @@ import errno
 import os
 import stat
 import struct
+from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path, PurePath
 
 import pytest
 
 from gossipcache.errors import IntegrityError
+from gossipcache.files.atomic_write import StagedOutput
+from gossipcache.files.output_options import FileAttributes, OutputOptions
+from gossipcache.system.disk import OsDisk
 from sim.storage.disk import SimDisk
 from tests.fakes.manifests import PIECE, TASK, random_content
 from tests.files.outputs import list_output_names, open_output
@@ -105,3 +110,34 @@ def test_link_export_keeps_mode_of_linked_source(os_harness: StoreHarness) -> No
     export_task(os_harness, target, link=True)
     assert target.samefile(source)
     assert stat.S_IMODE(source.stat().st_mode) == 0o444
+
+
+def replace_file(path: Path) -> None:
+    path.unlink()
+    path.write_bytes(b"another")
+
+
+@pytest.mark.parametrize(
+    ("disturb", "attributes"),
+    [
+        (replace_file, FileAttributes()),
+        (lambda path: path.parent.rename(path.parent.with_name("moved")), FileAttributes()),
+        (lambda _: None, FileAttributes(mtime_ns=1)),
+    ],
+    ids=["another file has the path", "the directory is gone", "the time would change"],
+)
+def test_move_in_leaves_the_file_when_it_is_in_doubt(
+    tmp_path: Path, disturb: Callable[[Path], object], attributes: FileAttributes
+) -> None:
+    disk, path = OsDisk(), tmp_path / "spool/file"
+    path.parent.mkdir()
+    path.write_bytes(b"downloaded")
+    with (
+        closing(disk.open(path, "read")) as file,
+        closing(StagedOutput(disk, tmp_path, OutputOptions(umask=0o022), token="1234")) as output,
+    ):
+        output.comparison.reserve_paths([(("out",), "file")])
+        disturb(path)
+        assert not output.staged.move_in(path, file, ("out",), attributes)
+    [kept] = tmp_path.glob("*/file")
+    assert not kept.is_symlink()

@@ -17,6 +17,7 @@ from tests.node.harness import (
     PIECE_BYTES,
     SimCluster,
     get_stored_blob,
+    make_delete_request,
     make_export_request,
     make_import_request,
     query,
@@ -210,3 +211,14 @@ def test_holder_serves_content_after_catalog_corruption() -> None:
         await world.export("n1", "report")
 
     run_in_cluster(test)
+
+
+def test_verifying_finds_no_damage_when_blob_has_just_been_removed() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "report", SIZE)
+        blob_id, services = get_current(world, "n0", "report").blob_id, world.node("n0").services
+        await world.run_on_node("n0", lambda node: node.delete(make_delete_request("report")))
+        verify = services.fetcher.drop_corrupt_pieces
+        assert await world.run_on_node("n0", lambda _: verify(blob_id)) == ()
+
+    run_in_cluster(test, nodes=1)

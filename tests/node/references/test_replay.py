@@ -12,8 +12,10 @@ from unittest.mock import call, patch
 import pytest
 import trio
 
+from gossipcache.dht.records.client import RecordClient
 from gossipcache.dht.records.offers import REPLAY_PERIOD_S
-from gossipcache.errors import EntryNotFound, NoSpace
+from gossipcache.dht.records.task_record import TaskRecord
+from gossipcache.errors import EntryNotFound, NoSpace, TimedOut
 from gossipcache.node.names.deleter import UNSAVED_DELETION_WARNING
 from gossipcache.node.references.reconciler import PENDING_TTL_S, PROBE_BATCH_SIZE
 from gossipcache.node.references.replay import OFFER_RETRY_INTERVAL_S
@@ -561,6 +563,33 @@ def test_provisional_deletion_of_digest_reaches_holder_when_scheduler_has_full_d
             await read_content(world, "n2", digest)
 
     run_in_cluster(test, nodes=2, peers=1)
+
+
+@pytest.mark.slow
+def test_deleted_conflict_copy_does_not_return_when_its_write_is_replayed_again() -> None:
+    replay, failures = RecordClient.replay, []
+
+    async def fail_after_copy(*arguments: Any, **options: Any) -> TaskRecord:
+        if options.get("has_conflict_copy"):
+            failures.append(trio.current_time())
+            raise TimedOut("no scheduler responded")
+        return await replay(*arguments, **options)
+
+    async def test(world: SimCluster) -> None:
+        world.oracle.is_linearizable = False
+        await FaultInjector(world).inject(Partition(island=("n1",), for_s=SETTLE_S))
+        with patch.object(RecordClient, "replay", fail_after_copy):
+            for machine in ("n0", "n1"):
+                await put(world, machine, machine.encode())
+            await world.wait_for("a copy", lambda: bool(failures), 2 * SETTLE_S)
+            listing = await world.run_on_node("n0", lambda node: node.list_cluster_tasks("model"))
+            [tag] = [task.tag for task in listing.entries if task.tag]
+            request = DeleteRequest(query("model", tag=tag))
+            await world.run_on_node("n0", lambda node: node.delete(request))
+        await trio.sleep(4 * SETTLE_S)
+        assert (await read_all_tags(world, "n0")).keys() == {""}
+
+    run_in_cluster(test, nodes=2)
 
 
 @pytest.mark.slow

@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from gossipcache.errors import NoSpace
+from gossipcache.errors import IntegrityError, NoSpace
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.results import BatchItemResult, GcResult, ImportResult
 from gossipcache.node.commands.export import NOT_CACHED_WARNING
@@ -125,6 +125,23 @@ def test_eviction_keeps_pinned_open_and_last_copies() -> None:
         assert list_complete(world, "n1") == ["busy", "last", "pinned"]
 
     run_in_cluster(test, store=FOUR_FILE_STORE)
+
+
+def test_eviction_keeps_a_copy_that_waits_to_be_verified() -> None:
+    async def test(world: SimCluster) -> None:
+        await import_latest(world, "n0", make_content(0, SIZE), retention="cache")
+        services, blob_id = world.node("n0").services, get_current(world, "n0", "latest").blob_id
+        world.machines["n0"].disk.remove(get_content_path(world, "n0", "latest"))
+        with pytest.raises(IntegrityError):
+            services.store.reader.open(blob_id)
+
+        await world.run_on_node(
+            "n0", lambda _: services.evictor.evict_for(4 * SIZE, last_copies=True)
+        )
+
+        assert list_states(world, "n0") == ["current"]
+
+    run_in_cluster(test, nodes=1, store=FOUR_FILE_STORE)
 
 
 @pytest.mark.slow

@@ -15,6 +15,8 @@ from gossipcache import send
 from gossipcache.errors import TimedOut
 from gossipcache.model.results import HostStatus
 from gossipcache.sending.host.lock import LockHolder, OutputLock
+from gossipcache.system.disk import OsDirHandle
+from gossipcache.system.filesystem import FileStat
 from tests.e2e.cluster import wait_until
 from tests.fakes.hosts import FakeHosts, count_changes, describe, send_to_both
 
@@ -71,6 +73,23 @@ def test_lock_writes_through_no_link(
         assert lock.try_acquire(ALICE)
         assert lock.read_holder() == ALICE
     assert (tmp_path / "notes").read_text() == "mine"
+
+
+def test_lock_is_taken_when_its_holder_ends_during_the_attempt(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    theirs, stat = OutputLock(tmp_path, "model"), OsDirHandle.stat
+    assert theirs.try_acquire(LockHolder("bob"))
+
+    def release_and_stat(directory: OsDirHandle, name: str) -> FileStat | None:
+        monkeypatch.setattr(OsDirHandle, "stat", stat)
+        theirs.close()
+        return stat(directory, name)
+
+    with closing(OutputLock(tmp_path, "model")) as ours:
+        monkeypatch.setattr(OsDirHandle, "stat", release_and_stat)
+        assert ours.try_acquire(ALICE)
+        assert ours.read_holder() == ALICE
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as two users")

@@ -16,6 +16,7 @@ from gossipcache.files.reserved_names import staging_dir_name
 from gossipcache.files.scratch import register_scratch
 from gossipcache.home.default_home import find_checkout_root, resolve_home
 from gossipcache.sending.host.partial import PartialDirectory
+from gossipcache.system.disk import OsDirHandle
 from tests.fakes.hosts import MIB, FakeHosts, create_files, describe, interrupt_send
 
 pytestmark = pytest.mark.usefixtures("hosts")
@@ -33,6 +34,17 @@ def test_partial_directory_follows_no_link(tmp_path: Path, path: str) -> None:
         assert not link.is_symlink()
         assert partial.measure_download() == 0
     assert describe(thesis) == before
+
+
+def test_partial_directory_is_not_pruned_when_another_user_swaps_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before = describe(create_files(tmp_path / NAME, 1, 100))
+    # The owner is looked up by name first, and again once the directory is open.
+    monkeypatch.setattr(OsDirHandle, "is_owned_by_user", lambda _: False)
+    with pytest.raises(GossipcacheError):
+        PartialDirectory(tmp_path, "model", None)
+    assert describe(tmp_path / NAME) == before
 
 
 def test_error_of_temporary_node_names_the_real_path(tmp_path: Path) -> None:

@@ -18,3 +18,19 @@ def test_rewrite_does_nothing_when_blob_has_moved_meanwhile(sim: SimHarness) -> 
     rewriter.rewrite(stale, tree)
 
     assert (sim.blob(TASK), sim.content(TASK)) == (moved, NEW)
+
+
+def test_rewrite_is_discarded_when_blob_is_imported_again_during_the_copy(sim: SimHarness) -> None:
+    sim.import_bytes(NEW)
+    stale, imported = sim.blob(TASK), []
+
+    def import_again() -> None:
+        sim.delete()
+        sim.import_bytes(NEW)
+        imported.append(sim.blob(TASK))
+
+    tree = sim.store.reader.load_tree(stale.blob_id)
+    sim.run_during("sync", import_again)
+    sim.store.finisher.rewriter.rewrite(stale, tree)
+
+    assert ([sim.blob(TASK)], sim.content(TASK)) == (imported, NEW)
