@@ -21,6 +21,8 @@ from gossipcache.system.concurrency import run_with_background
 from gossipcache.system.env import Env
 
 PROGRESS_REPORT_INTERVAL_S = 0.25
+STALLED_REPORT_INTERVAL_S = 1.0
+"""Hundreds of commands can wait for one lost machine. A caller may still cancel from a report."""
 MIN_REPORTED_STALL_S = 2.0
 """Shorter stalls are not shown to the user."""
 R = TypeVar("R")
@@ -89,9 +91,13 @@ async def run_with_progress(
 
     async def report_periodically() -> None:
         while True:
-            if tracker.phase:
-                report(tracker.snapshot())
-            await trio.sleep(PROGRESS_REPORT_INTERVAL_S)
+            progress = tracker.snapshot()
+            if progress.phase:
+                report(progress)
+            if progress.waits_for:
+                await trio.sleep(STALLED_REPORT_INTERVAL_S)
+            else:
+                await trio.sleep(PROGRESS_REPORT_INTERVAL_S)
 
     result = await run_with_background(report_periodically, lambda: work(tracker))
     report(tracker.snapshot())

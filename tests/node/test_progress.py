@@ -1,0 +1,28 @@
+"""Tests for how often a command reports its progress."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from gossipcache.model.results import Progress
+from gossipcache.node.progress import MIN_REPORTED_STALL_S, ProgressTracker, run_with_progress
+
+
+@pytest.mark.usefixtures("autojump_clock")
+@pytest.mark.parametrize(("waits_for", "reports_per_s"), [("", 4), ("gpu1 (offline)", 1)])
+async def test_progress_is_reported_less_often_when_command_is_stalled(
+    waits_for: str, reports_per_s: int
+) -> None:
+    reports: list[Progress] = []
+
+    async def count_reports(tracker: ProgressTracker) -> int:
+        tracker.start_phase("download", 100)
+        tracker.set_waiting_for(waits_for)
+        await trio.sleep(MIN_REPORTED_STALL_S + 0.1)
+        reports.clear()
+        await trio.sleep(10)
+        return len(reports)
+
+    assert await run_with_progress(reports.append, count_reports) == 10 * reports_per_s
+    assert {report.waits_for for report in reports} == {waits_for}
