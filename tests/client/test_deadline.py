@@ -9,12 +9,14 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 from threading import Timer, get_ident
+from typing import Any
 
 import pytest
 
 from gossipcache import Cache, Progress, send
 from gossipcache.cli.app import main
 from gossipcache.client import api
+from gossipcache.client.deadline import Deadline
 from gossipcache.client.export.command import build_export_request
 from gossipcache.client.export.turns import take_turn
 from gossipcache.daemon import listeners
@@ -22,6 +24,7 @@ from gossipcache.errors import TimedOut, UsageError
 from gossipcache.home.directory import Home
 from gossipcache.home.file_lock import FileLock
 from gossipcache.httpd import connection
+from gossipcache.model.results import ImportResult
 from gossipcache.requests import ImportRequest, TaskQuery
 from tests.e2e.cluster import LIMIT_S, BackgroundCall, create_cluster
 from tests.embedded import EmbeddedDaemon
@@ -37,6 +40,22 @@ def test_get_times_out_when_another_caller_writes_checkout(
         assert lock.acquire(0)
         with pytest.raises(TimedOut):
             cache.get("x", timeout_s=0.2)
+
+
+def test_get_or_create_keeps_its_result_when_the_import_times_out(
+    cache: Cache, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    import_path = api.ControlClient.import_path
+
+    def import_late(client: api.ControlClient, *arguments: Any) -> ImportResult:
+        client.deadline = Deadline(0)
+        return import_path(client, *arguments)
+
+    monkeypatch.setattr(api.ControlClient, "import_path", import_late)
+    checkout = cache.get_or_create("x", lambda path: path.write_text("costly"), timeout_s=LIMIT_S)
+    assert checkout.read_text() == "costly"
+    assert "private" in caplog.text
+    assert not cache.exists("x")
 
 
 def test_call_times_out_when_another_process_starts_node(tmp_path: Path) -> None:
