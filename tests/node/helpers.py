@@ -43,12 +43,10 @@ async def import_latest(
     return await world.run_on_node(machine, lambda node: node.import_file(request))
 
 
-async def export_content(
-    world: SimCluster, machine: str, cid: str = "latest", *, local: bool = False
-) -> bytes | None:
+async def export_content(world: SimCluster, machine: str, cid: str = "latest") -> bytes | None:
     """Export a name that the oracle does not know, and return its content."""
     world.machines[machine].write_user_file("out", b"")
-    request = make_export_request(cid, "out", overwrite=True, sync=True, local=local)
+    request = make_export_request(cid, "out", overwrite=True, sync=True)
     await world.run_on_node(machine, lambda node: node.export(request))
     return read(world, machine, "out")
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from gossipcache.dht.records.mutations import TOMBSTONE_RETENTION_S
 from gossipcache.dht.records.server import PURGE_DELAY_S
@@ -16,7 +17,9 @@ from tests.node.harness import (
     PIECE_BYTES,
     SimCluster,
     make_delete_request,
+    make_export_request,
     query,
+    read,
     read_content,
     run_in_cluster,
 )
@@ -179,6 +182,14 @@ def test_local_read_returns_own_replacement_when_it_was_refused_after_a_long_spl
         await trio.sleep(90.0)
 
         assert await export_content(world, "n3") == b"from the lab"
-        assert await export_content(world, "n3", local=True) == b"from the laptop"
+        with_local = make_export_request("latest", "own", local=True, sync=True)
+        result = await world.run_on_node("n3", lambda node: node.export(with_local))
+        assert read(world, "n3", "own") == b"from the laptop"
+        [warning] = result.warnings
+        assert warning != NO_QUORUM_WARNING
+
+        consistent = replace(with_local, task=query("latest", consistent=True), overwrite=True)
+        await world.run_on_node("n3", lambda node: node.export(consistent))
+        assert read(world, "n3", "own") == b"from the lab"
 
     run_in_cluster(test, nodes=4)
