@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -21,6 +22,8 @@ from gossipcache.protocol.messages.transfer import (
     InlineContentResponse,
 )
 from gossipcache.requests import ExportRequest, TaskQuery
+from gossipcache.transfer.download.writer import PieceWriter
+from gossipcache.transfer.merkle import DigestTree
 from sim.cluster.oracle import write_tree
 from sim.network.fabric import LinkProfile
 from tests.node.harness import (
@@ -36,6 +39,7 @@ from tests.node.harness import (
     run_in_cluster,
 )
 from tests.node.helpers import (
+    download_first_piece,
     flip_bit,
     get_current,
     import_latest,
@@ -478,3 +482,24 @@ def test_fetch_fails_fast_when_replaced_content_has_no_holder() -> None:
         assert trio.current_time() - started < 3.0
 
     run_in_cluster(test)
+
+
+@pytest.mark.slow
+def test_stored_range_is_read_when_disk_is_slow_and_holder_has_long_been_offline() -> None:
+    load_stored_tree = PieceWriter.load_stored_tree
+
+    async def load_slowly(writer: PieceWriter) -> DigestTree | None:
+        await trio.sleep(5.0)
+        return await load_stored_tree(writer)
+
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "model", 64 * PIECE_BYTES)
+        await download_first_piece(world, "n1", "model")
+        await world.kill("n0")
+        await trio.sleep(120.0)
+        with patch.object(PieceWriter, "load_stored_tree", load_slowly):
+            await world.read_ranges("n1", "model", [(0.0, 1)])
+            with pytest.raises(NodeUnreachable):
+                await world.read_ranges("n1", "model", [(0.9, 1)])
+
+    run_in_cluster(test, nodes=3)
