@@ -240,8 +240,6 @@ TIMEOUT_CODES = [TimedOut.code, NodeUnreachable.code]
 DRY_RUN = export(overwrite=True, dry_run=True)
 
 WAITING_READERS = {
-    # It comes first, to start before the node is busy.
-    "HTTP that has begun": Reader(get_after_first_piece, begin=read_first_byte, names_holder=False),
     "export": exporter(),
     "export --overwrite": exporter(overwrite=True),
     "export --delete": exporter(delete=True),
@@ -276,6 +274,39 @@ WAITING_READERS = {
     ),
     "export by the command": Reader(export_by_command, export()),
     "export_files": Reader(raises(export_in_batch), export()),
+    "stream": Reader(raises(export_to_stream)),
+    "stream of a selection": Reader(
+        raises(partial(export_to_stream, include=[SMALL_FILE])), kinds=DIRECTORY
+    ),
+    "stream of an inner file": Reader(
+        raises(partial(export_to_stream, inner_path=f"/{LARGE_FILE}")), kinds=DIRECTORY
+    ),
+    "get": Reader(raises(get), get),
+    "get of an inner file": Reader(
+        raises(lambda case: case.reader.get(case.large_file_name)), kinds=DIRECTORY
+    ),
+    "open": Reader(raises(read_opened)),
+    "open(whole=False)": Reader(raises(partial(read_opened, whole=False))),
+    "open(path)": Reader(raises(partial(read_opened, path=LARGE_FILE)), kinds=DIRECTORY),
+    "read": Reader(raises(lambda case: case.reader.read(case.name))),
+    "read of a range": Reader(raises(read_first_byte)),
+    "AsyncCache.read": Reader(raises(read_asynchronously)),
+    # The record alone says that a single file has no listing.
+    "files": Reader(raises(lambda case: case.reader.files(case.name)), kinds=DIRECTORY),
+    "pin": Reader(raises(lambda case: case.reader.pin(case.name))),
+    # It waits twice: for the holder, and for the export that was under way at the later import.
+    "follow": Reader(follow, export(), keeps_output=False, limit_s=2 * READ_LIMIT_S),
+    # A model is a directory.
+    "Hugging Face": Reader(request(f"/{{case.name}}/resolve/main/{LARGE_FILE}"), kinds=DIRECTORY),
+    "Hugging Face listing": Reader(request("/api/models/{case.name}/tree/main"), kinds=DIRECTORY),
+}
+"""These wait for the holder to return."""
+
+RESUMING_READERS = {
+    # It comes first, to start before the node is busy.
+    "HTTP that has begun": Reader(get_after_first_piece, begin=read_first_byte, names_holder=False),
+    "stream that has begun": Reader(raises(export_to_stream), begin=read_first_byte),
+    "open that has begun": Reader(raises(read_opened), begin=read_first_byte),
     # The other routes come after a comparison, whose outline the dry run leaves in the cache.
     "export after a dry run": Reader(raises(export(overwrite=True)), export(), DRY_RUN),
     "export --include after a dry run": Reader(
@@ -292,35 +323,9 @@ WAITING_READERS = {
         is_disk_full=True,
         names_holder=False,
     ),
-    "stream": Reader(raises(export_to_stream)),
-    "stream that has begun": Reader(raises(export_to_stream), begin=read_first_byte),
-    "stream of a selection": Reader(
-        raises(partial(export_to_stream, include=[SMALL_FILE])), kinds=DIRECTORY
-    ),
-    "stream of an inner file": Reader(
-        raises(partial(export_to_stream, inner_path=f"/{LARGE_FILE}")), kinds=DIRECTORY
-    ),
-    "get": Reader(raises(get), get),
-    "get of an inner file": Reader(
-        raises(lambda case: case.reader.get(case.large_file_name)), kinds=DIRECTORY
-    ),
-    "open": Reader(raises(read_opened)),
-    "open that has begun": Reader(raises(read_opened), begin=read_first_byte),
-    "open(whole=False)": Reader(raises(partial(read_opened, whole=False))),
-    "open(path)": Reader(raises(partial(read_opened, path=LARGE_FILE)), kinds=DIRECTORY),
-    "read": Reader(raises(lambda case: case.reader.read(case.name))),
-    "read of a range": Reader(raises(read_first_byte)),
-    "AsyncCache.read": Reader(raises(read_asynchronously)),
-    # The record alone says that a single file has no listing.
-    "files": Reader(raises(lambda case: case.reader.files(case.name)), kinds=DIRECTORY),
-    "pin": Reader(raises(lambda case: case.reader.pin(case.name))),
-    # It waits twice: for the holder, and for the export that was under way at the later import.
-    "follow": Reader(follow, export(), keeps_output=False, limit_s=2 * READ_LIMIT_S),
-    # A model is a directory.
-    "Hugging Face": Reader(request(f"/{{case.name}}/resolve/main/{LARGE_FILE}"), kinds=DIRECTORY),
-    "Hugging Face listing": Reader(request("/api/models/{case.name}/tree/main"), kinds=DIRECTORY),
 }
-"""These wait for the holder to return."""
+"""These wait too, but first open what they have stored. They need a node of their own: behind
+hundreds of other reads, that can take longer than `READ_LIMIT_S` allows for."""
 
 TIMED_READERS = {
     "export --timeout": Reader(

@@ -29,7 +29,14 @@ from gossipcache.system.daemonize import raise_open_file_limit
 from gossipcache.testing import LocalNode, cluster
 from tests.e2e.cluster import THROTTLED_RATE, BackgroundCall, wait_until
 from tests.promises.read_cases import LEAF_BYTES, NEW, OLD, Case, Kind, Past, read_files
-from tests.promises.readers import PROBING_READERS, TIMED_READERS, WAITING_READERS, Reader, exporter
+from tests.promises.readers import (
+    PROBING_READERS,
+    RESUMING_READERS,
+    TIMED_READERS,
+    WAITING_READERS,
+    Reader,
+    exporter,
+)
 from tests.promises.routes import RouteLog
 from tests.promises.table import Cells, check_cells
 
@@ -203,8 +210,16 @@ def lose_holder(rows: dict[str, Reader], signum: int, directory: Path) -> Iterat
 def test_waiting_read_ends_and_names_lost_holder(
     signum: int, directory: Path, subtests: pytest.Subtests
 ) -> None:
+    with lose_holder(WAITING_READERS, signum, directory) as cells:
+        check_cells(subtests, cells)
+
+
+@each_loss
+def test_resuming_read_ends_and_names_lost_holder(
+    signum: int, directory: Path, subtests: pytest.Subtests
+) -> None:
     routes = RouteLog(directory / "routes")
-    with lose_holder(WAITING_READERS, signum, directory) as cells, routes.record():
+    with lose_holder(RESUMING_READERS, signum, directory) as cells, routes.record():
         check_cells(subtests, cells)
     assert routes.read_routes() == set(Route)
 
