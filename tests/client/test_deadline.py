@@ -51,8 +51,11 @@ def test_get_or_create_keeps_its_result_when_the_import_times_out(
         client.deadline = Deadline(0)
         return import_path(client, *arguments)
 
+    cache.delete(cache.import_bytes(b"outdated", "x").name)
+    cache.import_bytes(b"", "other")
     monkeypatch.setattr(api.ControlClient, "import_path", import_late)
     checkout = cache.get_or_create("x", lambda path: path.write_text("costly"), timeout_s=LIMIT_S)
+    cache.get("other")  # This prunes the checkouts of deleted names.
     assert checkout.read_text() == "costly"
     assert "private" in caplog.text
     assert not cache.exists("x")
