@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+from collections.abc import Iterator
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -11,6 +12,7 @@ import pytest
 
 from gossipcache.client.api import ControlClient
 from gossipcache.errors import Conflict, Interrupted, NodeUnreachable, PartialFailure, UsageError
+from gossipcache.model.results import EntryVersion
 from gossipcache.system.disk import OsDirHandle
 from tests.cli.conftest import RunCli
 from tests.embedded import EmbeddedDaemon
@@ -55,6 +57,29 @@ def test_follow_does_not_retry_when_output_was_put_back(
     monkeypatch.setattr("gossipcache.cli.follow.export", put_back_and_fail)
     monkeypatch.setattr("gossipcache.cli.follow.INITIAL_BACKOFF_S", 0)
     assert run("follow", "x", str(output)).code == Conflict.exit_code
+
+
+def test_follow_runs_command_once_for_a_version_that_it_exported_before_hearing_of_it(
+    run: RunCli, daemon: EmbeddedDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def announce_versions() -> Iterator[EntryVersion]:
+        first = publish(b"a")
+        second = publish(b"b")
+        yield first
+        yield second
+        assert not (tmp_path / "output").exists(), "it has undone the work of the command"
+        yield publish(b"a")
+        raise KeyboardInterrupt
+
+    def publish(data: bytes) -> EntryVersion:
+        daemon.cache.import_bytes(data, "x", replace=True)
+        return daemon.cache.history("x").versions[-1]
+
+    monkeypatch.setattr(ControlClient, "wait_for_version", Mock(side_effect=announce_versions()))
+    hook = f"cat {tmp_path}/output >> {tmp_path}/seen; rm {tmp_path}/output"
+    result = run("follow", "x", str(tmp_path / "output"), "--exec", hook)
+    assert result.code == Interrupted.exit_code
+    assert (tmp_path / "seen").read_text() == "ba"
 
 
 @pytest.fixture
@@ -105,9 +130,14 @@ def test_follow_fails_when_a_symlink_is_missing_besides_a_leftover(
 def test_follow_keeps_its_checks_while_a_leftover_remains(
     run: RunCli, daemon: EmbeddedDaemon, served: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (version,) = daemon.cache.history("app").versions
-    events = [version, version, KeyboardInterrupt]
-    monkeypatch.setattr(ControlClient, "wait_for_version", Mock(side_effect=events))
+    def announce_versions() -> Iterator[EntryVersion]:
+        yield daemon.cache.history("app").versions[-1]
+        write_files(served.parent, {"app/code": b"2"})
+        daemon.cache.import_file(served.parent / "app", replace=True)
+        yield daemon.cache.history("app").versions[-1]
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(ControlClient, "wait_for_version", Mock(side_effect=announce_versions()))
     hook = f"mkdir -p {served}/thesis/chapter"
     result = run("follow", "app", str(served), "--delete", "--exec", hook)
     assert result.code == UsageError.exit_code

@@ -193,7 +193,7 @@ def follow(case: Case) -> str:
     finally:
         process.kill()
         process.wait()
-    assert seen.read_text().split() == [case.digest]
+    assert seen.read_text().split() == [case.digest], log.read_text()
     assert read_files(case.output) == case.make_content(LATER)
     return find_warning(log.read_text(), case)
 
