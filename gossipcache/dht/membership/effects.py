@@ -26,7 +26,6 @@ class SendTcpPing(msgspec.Struct, frozen=True):
     """Ping `node` over TCP, and call `SwimCore.handle_tcp_ack` if it responds."""
 
     node: NodeId
-    sequence: int
 
 
 class StartPushPull(msgspec.Struct, frozen=True):

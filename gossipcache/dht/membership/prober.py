@@ -22,6 +22,10 @@ from gossipcache.protocol.messages.membership import Ack, IndirectPing, Nack, Pi
 INDIRECT_PROBE_COUNT = 3
 """How many members are asked to probe a target that missed a direct probe."""
 MAX_FORWARDED_PINGS = 256
+MAX_ACK_DELAY_S = 5.0
+"""A TCP ping that is answered within this time shows that its target is slow, and not dead."""
+_SLOW_PROBE_ROUND_TRIPS = 4
+"""How many round trips the probe of a slow member lasts. That leaves time for a retransmission."""
 _DIRECT_TIMEOUT_FRACTION = 0.5
 """The part of a probe interval after which we probe through other members."""
 _NACK_TIMEOUT_FRACTION = 0.8
@@ -99,6 +103,8 @@ class Prober:
         self._probes: dict[int, _PendingProbe] = {}
         self._sequences: dict[NodeId, int] = {}
         self._forwarded_pings: dict[int, _ForwardedPing] = {}
+        self._tcp_round_trips_s: dict[NodeId, float] = {}
+        """For the members whose last probe succeeded, but needed a TCP ping."""
 
     def start_probe(self, target: Member, now: float, *, urgent: bool = False) -> None:
         """Ping `target` unless a probe is already in flight.
@@ -143,13 +149,14 @@ class Prober:
             self._writer.send(
                 IndirectPing, helper.address, helper, sequence=sequence, target=probe.target
             )
-        self._emit(SendTcpPing(probe.target, sequence))
+        self._emit(SendTcpPing(probe.target))
 
     def on_probe_timeout(self, sequence: int) -> NodeId | None:
         """Mark a probe as failed, update the local health score, and return whom to suspect."""
         probe = self._finish_probe(sequence)
         if probe is None:
             return None
+        self._tcp_round_trips_s.pop(probe.target, None)
         if probe.was_alive:
             missing = len(probe.helpers) - len(probe.nacks)
             self._health.record_failure(missing if probe.helpers else 1)
@@ -196,7 +203,11 @@ class Prober:
         if probe is None or (sender != probe.target and sender not in probe.helpers):
             return None
         self._finish_probe(sequence)
-        self._health.record_success()
+        if probe.timer[0] == "direct":
+            self._tcp_round_trips_s.pop(probe.target, None)
+        # If it is our own link that is slow, the score must stay up for the other members.
+        if probe.target not in self._tcp_round_trips_s:
+            self._health.record_success()
         return probe.target
 
     def handle_nack(self, sequence: int, sender: NodeId) -> None:
@@ -205,20 +216,22 @@ class Prober:
         if probe is not None and sender in probe.helpers and sender not in probe.nacks:
             probe.nacks += (sender,)
 
-    def handle_tcp_ack(self, sequence: int) -> NodeId | None:
-        """Complete a probe that succeeded over TCP, and return its target.
+    def handle_tcp_ack(self, target: NodeId, round_trip_s: float) -> None:
+        """Complete the probe of a member that has answered over TCP, however late.
 
-        The target is alive, although UDP traffic to it may be blocked.
+        The target is alive, although UDP traffic to it may be blocked or delayed.
         """
-        probe = self._finish_probe(sequence)
-        return None if probe is None else probe.target
+        self._tcp_round_trips_s[target] = min(round_trip_s, MAX_ACK_DELAY_S)
+        if target in self._sequences:
+            self._finish_probe(self._sequences[target])
 
     def _start_direct_probe(self, target: Member, now: float) -> int:
         sequence, config, factor = self._allocate_sequence(), self._config, self._health.multiplier
+        slow_timeout_s = _SLOW_PROBE_ROUND_TRIPS * self._tcp_round_trips_s.get(target.node_id, 0.0)
         self._probes[sequence] = probe = _PendingProbe(
             target.node_id,
             target.incarnation,
-            deadline=now + config.probe_interval_s * factor,
+            deadline=now + max(config.probe_interval_s * factor, slow_timeout_s),
             indirect_timeout_s=(config.probe_interval_s - self._direct_timeout_s) * factor,
             timer=("direct", sequence),
             was_alive=target.state == "alive",

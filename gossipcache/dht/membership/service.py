@@ -38,6 +38,7 @@ from gossipcache.dht.membership.member import (
     compute_boot_incarnation,
     select_members_to_save,
 )
+from gossipcache.dht.membership.prober import MAX_ACK_DELAY_S
 from gossipcache.dht.membership.push_pull import PushPull
 from gossipcache.dht.membership.swim import SwimCore
 from gossipcache.dht.ring import Ring
@@ -626,8 +627,8 @@ class MembershipService:
                     self._down_since.pop(node, None)
                     self._outages.pop(node, None)
                     self._notify_changed()
-                case SendTcpPing(node, sequence):
-                    self._start_background_task(self._send_tcp_ping, node, sequence)
+                case SendTcpPing(node):
+                    self._start_background_task(self._send_tcp_ping, node)
                 case StartPushPull(node):
                     self._start_background_task(self._push_pull.sync_with_member, node)
                 case StartJoin(address):
@@ -751,15 +752,17 @@ class MembershipService:
 
     # RPC
 
-    async def _send_tcp_ping(self, node: NodeId, sequence: int) -> None:
-        timeout_s = self._config.swim.probe_interval_s
+    async def _send_tcp_ping(self, node: NodeId) -> None:
+        sent_at = trio.current_time()
         try:
-            response = await self._rpc.request(node, TcpPingRequest(), TcpPingResponse, timeout_s)
+            response = await self._rpc.request(
+                node, TcpPingRequest(), TcpPingResponse, MAX_ACK_DELAY_S
+            )
         except GossipcacheError:
             return
         if self._core is not None:
             now = trio.current_time()
-            self._apply_effects(self._core.handle_tcp_ack(sequence, response.view, now))
+            self._apply_effects(self._core.handle_tcp_ack(node, response.view, sent_at, now))
 
     async def _renew_lease(self, node: NodeId) -> None:
         core, timeout_s = self._core, RPC_TIMEOUT_S

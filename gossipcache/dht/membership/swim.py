@@ -271,15 +271,16 @@ class SwimCore:
             self._prober.on_port_unreachable(member, now)
         return self._drain_effects(now)
 
-    def handle_tcp_ack(self, sequence: int, view: bytes, now: float) -> list[SwimEffect]:
+    def handle_tcp_ack(
+        self, node: NodeId, view: bytes, sent_at: float, now: float
+    ) -> list[SwimEffect]:
         """Handle the response to a `SendTcpPing`, which carries the responder's `view`."""
         self._last_received_at = now
-        reached = self._prober.handle_tcp_ack(sequence)
-        if reached is not None:
-            self.state.extend_suspicion(reached, now)
-            if view and view != self.table.short_digest():
-                # UDP has failed, so we cannot wait for gossip to resolve the difference.
-                self._emit(StartPushPull(reached))
+        self._prober.handle_tcp_ack(node, now - sent_at)
+        self.state.extend_suspicion(node, now)
+        if view and view != self.table.short_digest():
+            # UDP has failed, so we cannot wait for gossip to resolve the difference.
+            self._emit(StartPushPull(node))
         return self._drain_effects(now)
 
     # Leases

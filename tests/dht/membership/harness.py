@@ -187,8 +187,8 @@ class VirtualCluster:
             match effect:
                 case SendDatagram(address, message):
                     self._send(number, address, message)
-                case SendTcpPing(node, sequence):
-                    self._send_tcp_ping(number, node, sequence)
+                case SendTcpPing(node):
+                    self._send_tcp_ping(number, node)
                 case RenewLease(node):
                     self._renew(number, node)
                 case StartPushPull(node):
@@ -247,28 +247,30 @@ class VirtualCluster:
             return None
         return peer if node in (None, node_id(peer)) else None
 
-    def _send_tcp_ping(self, number: int, node: NodeId, sequence: int) -> None:
-        address = self._address_of(number, node)
+    def _send_tcp_ping(self, number: int, node: NodeId) -> None:
+        address, sent_at = self._address_of(number, node), self.now
         peer, core = self._numbers.get(address), self.cores[number]
         responder = self._connect(number, address, node)
         if responder is not None:
             view = self.cores[responder].table.short_digest()
             self._call_at(
                 self.now + 4 * LATENCY_S,
-                lambda: self._deliver_tcp_ack(number, core, sequence, view),
+                lambda: self._deliver_tcp_ack(number, core, node, view, sent_at),
             )
         elif peer is not None and peer not in self.cores and not self.is_blocked(number, peer):
             self._call_at(
                 self.now + LATENCY_S, lambda: self._deliver_connection_refused(number, core, node)
             )
 
-    def _deliver_tcp_ack(self, number: int, core: SwimCore, sequence: int, view: bytes) -> None:
+    def _deliver_tcp_ack(
+        self, number: int, core: SwimCore, node: NodeId, view: bytes, sent_at: float
+    ) -> None:
         if number in self._paused:
             self._call_at(
-                self.now + 0.1, lambda: self._deliver_tcp_ack(number, core, sequence, view)
+                self.now + 0.1, lambda: self._deliver_tcp_ack(number, core, node, view, sent_at)
             )
         elif self.cores.get(number) is core:
-            self._apply_effects(number, core.handle_tcp_ack(sequence, view, self.now))
+            self._apply_effects(number, core.handle_tcp_ack(node, view, sent_at, self.now))
 
     def _deliver_port_unreachable(self, number: int, core: SwimCore, address: Address) -> None:
         if self.cores.get(number) is core:
