@@ -12,9 +12,6 @@ BULK_RPC_TIMEOUT_S = 30.0
 RPC_RETRY_INTERVAL_S = 0.2
 """The delay before a command retries a failed request."""
 
-RECORD_TIMEOUT_S = 2.0
-"""The timeout for a record operation that the caller retries later or can do without."""
-
 LOOKUP_TIMEOUT_S = 30.0
 """How long a command may spend resolving a name, including retries and failover."""
 

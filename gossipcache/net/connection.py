@@ -55,6 +55,7 @@ from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.metrics import Metrics
 
 HANDSHAKE_TIMEOUT_S = 5.0
+"""For a stranger's whole handshake. A member gets it for each step, which takes a round trip."""
 CLOSE_TIMEOUT_S = 0.5
 _MASK_BATCH_SIZE = 64
 """Masking keys to generate at a time, to avoid a system call and a GIL release per message."""
@@ -377,6 +378,7 @@ class _Handshake:
         try:
             if is_dialler:
                 secured = await params.security.connect(self._raw, self._purpose)
+                scope.relative_deadline = HANDSHAKE_TIMEOUT_S
                 roles = await self._receive_and_verify_hello(secured)
             else:
                 secured = await params.security.accept(self._raw)
@@ -388,6 +390,7 @@ class _Handshake:
             if params.enrollment_handler is not None:
                 await params.enrollment_handler(secured.stream)
             return None
+        scope.relative_deadline = HANDSHAKE_TIMEOUT_S
         if secured.purpose == "upload":
             self._is_client = not is_dialler
         secured.stream.may_compress = params.may_compress

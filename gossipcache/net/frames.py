@@ -27,6 +27,8 @@ PIECE_MARKER = b"\x83\x65piece"
 _CBOR_UINT, _CBOR_BYTES = 0, 2
 _CBOR_ARGUMENT_WIDTHS = {24: 1, 25: 2, 26: 4, 27: 8}
 MAX_PIECE_PREFIX_BYTES = len(PIECE_MARKER) + 9 + 9
+MIN_MESSAGE_BYTES_PER_S = 1024
+"""A frame that arrives this fast is never late. Uploads may leave it little of a slow link."""
 
 
 class FrameError(Exception):
@@ -45,7 +47,7 @@ class FrameLimits(Struct, frozen=True):
     max_message_bytes: int = MAX_MESSAGE_BYTES
     max_fragments: int = 64
     reassembly_timeout_s: float = 10.0
-    """Maximum time between the first and last byte of a message."""
+    """Maximum time between the first and last byte of a message, unless it keeps arriving."""
     frame_rate: float = 20_000.0
     byte_rate: float = 64.0 * 2**20
     """Exceeding the frame or byte rate pauses reading instead of closing the connection."""
@@ -150,11 +152,10 @@ class FrameScanner:
 
     def message_deadline(self) -> float | None:
         """Return the deadline for completing the partial message, if there is one."""
-        return (
-            None
-            if self._message_started_at is None
-            else self._message_started_at + self._limits.reassembly_timeout_s
-        )
+        if self._message_started_at is None:
+            return None
+        earned_s = len(self._buffer) // MIN_MESSAGE_BYTES_PER_S
+        return self._message_started_at + self._limits.reassembly_timeout_s + earned_s
 
     def check_message_deadline(self, now: float) -> None:
         """Raise `FrameError` if the partial message has missed its deadline."""

@@ -12,6 +12,7 @@ from typing import Protocol, TypeVar
 from gossipcache.auth.credentials import Credentials
 from gossipcache.auth.trust import NodeClaims
 from gossipcache.model.ids import Address, NodeId
+from gossipcache.net.round_trips import RoundTripTable
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.messages.rpc import ConnectionPurpose
 from gossipcache.protocol.signing import PublicKey
@@ -186,6 +187,8 @@ class RpcTransport(Protocol):
     dialled.
     """
 
+    round_trips: RoundTripTable
+
     def register_handler(self, message_type: type[M], handler: MessageHandler[M]) -> None:
         """Set the handler for `message_type`. Call once per type, before the node starts."""
 
@@ -197,6 +200,7 @@ class RpcTransport(Protocol):
     ) -> R:
         """Send a request to `node` and return the response.
 
+        `timeout_s` is extended if the node is slow; see `RoundTripTable`.
         Raises `TimedOut`, `NodeUnreachable`, or the error that the remote handler raised.
         """
 

@@ -25,6 +25,7 @@ from gossipcache.errors import (
     TimedOut,
 )
 from gossipcache.model.ids import Address, NodeId
+from gossipcache.model.timeouts import BULK_RPC_TIMEOUT_S
 from gossipcache.net.address_ranking import AddressRanking
 from gossipcache.net.connection import (
     HANDSHAKE_TIMEOUT_S,
@@ -47,6 +48,7 @@ from gossipcache.net.interface import (
     PieceChannel,
     RpcTransport,
 )
+from gossipcache.net.round_trips import RoundTripTable
 from gossipcache.net.rpc import HandlerRegistry, RpcConnection
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.messages.rpc import (
@@ -165,6 +167,7 @@ class ConnectionManager:
             enrollment_handler=enrollment_handler,
             may_compress=may_compress,
         )
+        self.round_trips = RoundTripTable()
         self._handlers = HandlerRegistry()
         self._channel_handler: ChannelHandler | None = None
         self._background = BackgroundTasks(metrics)
@@ -220,12 +223,14 @@ class ConnectionManager:
     async def request(
         self, node: NodeId, message: Message, response_type: type[R], timeout_s: float
     ) -> R:
-        with trio.move_on_after(timeout_s):
-            return (
-                await self._request_with_retry(
-                    partial(self._connect_to_node, node), message, response_type
-                )
-            )[1]
+        connect = partial(self._connect_to_node, node)
+        # The duration of a long poll or of bulk work says nothing about the round trip.
+        is_timed = timeout_s < BULK_RPC_TIMEOUT_S
+        with self.round_trips.move_on_when_overdue(timeout_s, node):
+            _, response = await self._request_with_retry(
+                connect, message, response_type, is_timed=is_timed
+            )
+            return response
         raise TimedOut(f"request to {node.hex()} timed out after {timeout_s:g} s")
 
     async def request_address(
@@ -242,10 +247,12 @@ class ConnectionManager:
         get_connection: Callable[[], Awaitable[RpcConnection]],
         message: Message,
         response_type: type[R],
+        *,
+        is_timed: bool = False,
     ) -> tuple[Peer, R]:
         rpc = await get_connection()
         try:
-            return rpc.peer, await rpc.request(message, response_type)
+            return rpc.peer, await rpc.request(message, response_type, is_timed=is_timed)
         except NodeUnreachable:
             # If the peer closed an idle connection as we sent the request, it is safe to retry.
             if not rpc.closed_gracefully:
@@ -535,7 +542,10 @@ class ConnectionManager:
                     if self._rpc_by_address.get(address) is rpc:
                         del self._rpc_by_address[address]
 
+        dialled_at = trio.current_time()
         stream = await self._connect_tcp(address, tcp_done)
+        if node is not None:
+            self.round_trips.record(node, dialled_at)
         try:
             await run_connection(
                 stream,
@@ -557,7 +567,7 @@ class ConnectionManager:
         connected = self._reverse_dial_events.setdefault(node, trio.Event())
         try:
             await self._request_reverse_dial(node)
-            with trio.move_on_after(HANDSHAKE_TIMEOUT_S):
+            with self.round_trips.move_on_when_overdue(HANDSHAKE_TIMEOUT_S, node):
                 await connected.wait()
         finally:
             self._reverse_dial_events.pop(node, None)
@@ -568,7 +578,8 @@ class ConnectionManager:
 
     async def _request_reverse_dial(self, node: NodeId) -> None:
         for scheduler in self.members.lease_schedulers(node):
-            with trio.move_on_after(REVERSE_DIAL_REQUEST_TIMEOUT_S), suppress(GossipcacheError):
+            timeout_s = self.round_trips.extend(REVERSE_DIAL_REQUEST_TIMEOUT_S, scheduler)
+            with trio.move_on_after(timeout_s), suppress(GossipcacheError):
                 # Avoid `_connect_to_node`, which could recurse into another reverse dial.
                 rpc = self._find_open_connection(scheduler)
                 rpc = rpc or await self._connect_to_address(self._require_addresses(scheduler)[0])
@@ -623,7 +634,7 @@ class ConnectionManager:
         queue.append(sender)
         try:
             await rpc.notify(ReverseUploadNotification())
-            with receiver, trio.move_on_after(HANDSHAKE_TIMEOUT_S):
+            with receiver, self.round_trips.move_on_when_overdue(HANDSHAKE_TIMEOUT_S, node):
                 return await receiver.receive()
         finally:
             if sender in queue:
@@ -734,7 +745,9 @@ class ConnectionManager:
     # Established RPC connections
 
     def _make_rpc_connection(self, connection: NodeConnection) -> RpcConnection:
-        return RpcConnection(connection, self._handlers, self._metrics, self._signature_limiter)
+        return RpcConnection(
+            connection, self._handlers, self._metrics, self._signature_limiter, self.round_trips
+        )
 
     async def _serve_rpc(self, rpc: RpcConnection) -> None:
         node = rpc.peer.node_id
@@ -791,6 +804,7 @@ class LoopbackTransport:
 
     def __init__(self, transport: RpcTransport, local_peer: Peer) -> None:
         self._transport = transport
+        self.round_trips = transport.round_trips
         self._local_peer = local_peer
         self._handlers: dict[type[Message], MessageHandler[Any]] = {}
 

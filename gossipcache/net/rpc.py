@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 import trio
+from cachetools import FIFOCache
 
 from gossipcache.errors import (
     Busy,
@@ -23,6 +24,7 @@ from gossipcache.errors import (
 )
 from gossipcache.net.connection import NodeConnection
 from gossipcache.net.interface import MessageHandler
+from gossipcache.net.round_trips import RoundTripTable
 from gossipcache.protocol.codec import (
     MAX_MESSAGE_BYTES,
     Message,
@@ -116,8 +118,12 @@ class RpcConnection:
         registry: HandlerRegistry,
         metrics: Metrics,
         signature_limiter: PerSourceRateLimiter,
+        round_trips: RoundTripTable,
     ) -> None:
         self.peer = connection.peer
+        self._round_trips = round_trips
+        self._sent_at = FIFOCache[int, float](MAX_INBOUND_CALLS)
+        """Outlives a call, because only late responses reveal that our timeouts are too short."""
         self._signature_limiter = signature_limiter
         self._connection, self._registry, self._metrics = connection, registry, metrics
         self._last_id = 0
@@ -184,8 +190,10 @@ class RpcConnection:
             self._failure = self._failure or error
         self._nursery.cancel_scope.cancel()
 
-    async def request(self, message: Message, response_type: type[R]) -> R:
-        """Send a request and return the response.
+    async def request(
+        self, message: Message, response_type: type[R], *, is_timed: bool = False
+    ) -> R:
+        """Send a request and return the response. With `is_timed`, measure the round trip.
 
         Raises `NodeUnreachable`, `Busy`, `ProtocolError`, or the remote handler's error.
         """
@@ -197,6 +205,8 @@ class RpcConnection:
         response = self._outbound_calls[call_id] = Future(
             NodeUnreachable(f"lost connection to {self._peer_label}", "try again in a moment")
         )
+        if is_timed:
+            self._sent_at[call_id] = trio.current_time()
         try:
             await self._enqueue_outgoing(data)
             return convert(await response.wait(), response_type)
@@ -303,6 +313,8 @@ class RpcConnection:
     def _on_response(self, envelope: RpcResponse | RpcFailure) -> None:
         if envelope.id > self._last_id:
             raise ProtocolError(f"response to unknown request ID: {envelope.id}")
+        if envelope.id in self._sent_at:
+            self._round_trips.record(self.peer.node_id, self._sent_at.pop(envelope.id))
         response = self._outbound_calls.pop(envelope.id, None)
         if response is None:
             self._count_dropped("late_response")
@@ -401,7 +413,8 @@ class RpcConnection:
             last_received_bytes = self._connection.stream.received_bytes
 
     async def _ping_with_timeout(self) -> None:
-        with trio.move_on_after(PONG_TIMEOUT_S) as scope:
+        timeout_s = self._round_trips.extend(PONG_TIMEOUT_S, self.peer.node_id)
+        with trio.move_on_after(timeout_s) as scope:
             await self._connection.ping()
         if scope.cancelled_caught:
             raise NodeUnreachable(f"lost connection to {self.peer.remote}: ping timed out")

@@ -199,7 +199,7 @@ class SchedulerClient:
         """Flush several tasks and return those that no replica accepted in time."""
         announcer = self._announcer
         pending = list(dict.fromkeys(task_ids))
-        with trio.move_on_after(timeout_s) as scope:
+        with trio.move_on_after(self._transport.round_trips.extend(timeout_s)) as scope:
             while True:
                 pending = list(filterfalse(announcer.is_update_delivered, pending))
                 if not pending:
@@ -214,7 +214,7 @@ class SchedulerClient:
     ) -> HolderLookup:
         """Query the task's replicas for the holders of a blob, by default the current one.
 
-        Raises `NodeUnreachable` if no replica responds.
+        The timeout applies to each request. Raises `NodeUnreachable` if no replica responds.
         """
         request = HoldersRequest(task_id=task_id, blob_id=blob_id)
         replicas = [replica for replica in self._get_replicas(task_id) if self._is_alive(replica)]
@@ -248,7 +248,6 @@ class SchedulerClient:
                     nursery.start_soon(query_replica, node)
 
         async with trio.open_nursery() as nursery:
-            nursery.cancel_scope.deadline = trio.current_time() + timeout_s
             query_all(replicas)
         if replicas and not response_count:
             raise NodeUnreachable("cannot locate the file: no scheduler responded")

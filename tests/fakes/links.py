@@ -28,6 +28,7 @@ from gossipcache.errors import (
 )
 from gossipcache.model.ids import Address, NodeId
 from gossipcache.net.interface import ChannelHandler, MessageHandler, Peer
+from gossipcache.net.round_trips import RoundTripTable
 from gossipcache.protocol.codec import Message, decode, encode
 from gossipcache.protocol.signing import Identity
 from tests.fakes.channels import FakeChannel, LinkFaults, channel_pair
@@ -123,6 +124,7 @@ class FakeTransport:
         """Tests can replace these to simulate a malicious node."""
         self.wire = LinkFaults()
         """The faults injected into the pieces that this node sends."""
+        self.round_trips = RoundTripTable()
         self._board = board
         self._resolve, self._on_refused = resolve or board.address_of, on_refused
         self._serve_channel: ChannelHandler | None = None

@@ -104,8 +104,6 @@ RETRY_INTERVAL_S = 0.1
 MAX_CONCURRENT_WRITES = 32
 RECORD_CACHE_SIZE = 1000
 """The number of recently read records kept as a fallback for when no scheduler responds."""
-LIST_PAGE_TIMEOUT_S = 2.0
-"""How long one page of a listing waits for unresponsive schedulers."""
 
 MAX_WATCHES = 128
 """The limit on concurrent long polls: half of the 256 requests that a scheduler allows per node."""
@@ -224,6 +222,14 @@ class RecordClient:
     def epoch_counter(self) -> int:
         """The number of the latest epoch that this node knows of, or 0."""
         return get_epoch_counter(self._local_replica.ring.epoch or self.epoch)
+
+    @property
+    def short_timeout_s(self) -> float:
+        """The timeout for an operation that the caller retries later or can do without.
+
+        It is longer while some node is slow, because that may be part of the quorum.
+        """
+        return self._rpc.round_trips.extend(self._config.request_timeout_s)
 
     def expire_epoch(self) -> None:
         """Accept lower epochs again, because the schedulers of the latest one may be excluded."""
@@ -513,7 +519,7 @@ class RecordClient:
             if is_complete and not any(item.is_degraded for item in responses.values()):
                 nursery.cancel_scope.cancel()
 
-        with trio.move_on_after(LIST_PAGE_TIMEOUT_S):
+        with trio.move_on_after(self.short_timeout_s):
             async with trio.open_nursery() as nursery:
                 for node in schedulers:
                     nursery.start_soon(fetch_page, node)

@@ -85,27 +85,19 @@ class HealthChecker:
                 nursery.start_soon(measure, node)
         return tuple(skews[node] for node in others if node in skews)
 
-    async def measure_clock_skew(self, node: NodeId, *, force_dial: bool = False) -> ClockOffset:
+    async def measure_clock_skew(self, node: NodeId) -> ClockOffset:
         """Measure how far a member's clock is ahead of ours.
 
-        The error is at most half the round-trip time (Cristian, 1989). With `force_dial`, we
-        connect to the member's advertised address even if it already has a connection to us.
+        The error is at most half the round-trip time (Cristian, 1989).
 
         Raises:
             NodeUnreachable: The connection failed.
             TimedOut: The member did not respond.
         """
-        rpc = self.transport
-        address = self.membership.resolve(node) if force_dial else None
         before_s = self.env.wall_time()
-        if address is None:
-            response = await rpc.request(
-                node, ClockRequest(), ClockResponse, CLOCK_REQUEST_TIMEOUT_S
-            )
-        else:
-            _, response = await rpc.request_address(
-                address, ClockRequest(), ClockResponse, CLOCK_REQUEST_TIMEOUT_S
-            )
+        response = await self.transport.request(
+            node, ClockRequest(), ClockResponse, CLOCK_REQUEST_TIMEOUT_S
+        )
         after_s = self.env.wall_time()
         return ClockOffset(
             node=node.hex(),

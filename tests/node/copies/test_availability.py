@@ -388,11 +388,9 @@ def test_stat_skips_probe_of_recently_seen_holder(monkeypatch: pytest.MonkeyPatc
     probed: list[NodeId] = []
     measure_clock_skew = HealthChecker.measure_clock_skew
 
-    async def count(
-        health: HealthChecker, node: NodeId, *, force_dial: bool = False
-    ) -> ClockOffset:
+    async def count(health: HealthChecker, node: NodeId) -> ClockOffset:
         probed.append(node)
-        return await measure_clock_skew(health, node, force_dial=force_dial)
+        return await measure_clock_skew(health, node)
 
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
