@@ -21,7 +21,7 @@ from urllib.parse import quote, urlencode
 import msgspec
 
 from gossipcache.client.caller_errors import mark_errors, raise_if_callers
-from gossipcache.client.deadline import Deadline
+from gossipcache.client.deadline import Deadline, ResponseDeadline
 from gossipcache.client.http import (
     ConnectionPool,
     HttpConnection,
@@ -31,7 +31,6 @@ from gossipcache.client.http import (
 )
 from gossipcache.client.sources import ImportSource, add_file_attributes, read_small_file
 from gossipcache.errors import (
-    Busy,
     ConnectionLost,
     EntryNotFound,
     GossipcacheError,
@@ -89,8 +88,8 @@ RESPONSE_GRACE_S = 5.0
 """Extra time on top of the node's timeout, so that the node can report the timeout itself."""
 MIN_RETRY_DELAY_S, MAX_RETRY_DELAY_S = 0.02, 0.5
 COPY_BUFFER_BYTES = 1024 * 1024
-CONNECTION_SLOT_TIMEOUT_S = 10.0
-"""For how long we try again when the node closes connections without reading the request."""
+CONNECT_TIMEOUT_S = 10.0
+"""For how long we try again while the backlog of the node's socket is full."""
 _SEND_ACTION = "send a request to the node"
 _UNKNOWN_REQUEST_MESSAGES = (
     "unknown parameter",
@@ -491,15 +490,11 @@ class ControlClient:
         """
         if isinstance(body, Mapping):
             body, headers = json.dumps(body).encode(), {"Content-Type": JSON_TYPE}
-        own_deadline = Deadline(timeout_s + RESPONSE_GRACE_S if timeout_s else None)
-
-        def get_remaining_s() -> float:
-            return min(own_deadline.remaining_s, self.deadline.remaining_s + grace_s)
-
+        limit_s = timeout_s + RESPONSE_GRACE_S if timeout_s else None
         target = _build_request_target(path, query)
-        retry_until = math.inf
         self.deadline.check(_SEND_ACTION)
-        while time.monotonic() < retry_until:
+        while True:
+            deadline = ResponseDeadline(self.deadline, limit_s, grace_s)
             connection = self._pool.acquire() or self._open_connection()
             self._active.append(connection)
             self.uses_system_node = connection.uses_system_node
@@ -512,7 +507,7 @@ class ControlClient:
                         target,
                         body,
                         headers,
-                        get_remaining_s,
+                        deadline,
                         fds=fds,
                         expect_continue=expect_continue,
                     )
@@ -530,12 +525,7 @@ class ControlClient:
                 raise NodeUnreachable(
                     f"unexpected HTTP status from the node: {http_response.status}"
                 )
-            # This counts from the first failure, because a long poll may have waited for minutes.
-            retry_until = min(retry_until, time.monotonic() + CONNECTION_SLOT_TIMEOUT_S)
-            self.back_off(_SEND_ACTION)
-        raise Busy(
-            f"cannot {_SEND_ACTION}: it has too many connections", "make fewer calls at once"
-        )
+            self.back_off("get a turn in the node's queue" if deadline.was_queued else _SEND_ACTION)
 
     def _release_connection(self, connection: HttpConnection, reusable: bool) -> None:
         if connection in self._active:
@@ -556,7 +546,7 @@ class ControlClient:
 
     def _connect(self, connection: HttpConnection) -> None:
         try:
-            connection.connect(min(self.deadline.remaining_s, CONNECTION_SLOT_TIMEOUT_S))
+            connection.connect(min(self.deadline.remaining_s, CONNECT_TIMEOUT_S))
         except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError) as error:
             self.home.check_not_used_by_other_host()
             raise explain_missing_node(self.home) from error

@@ -11,6 +11,9 @@ from gossipcache.errors import TimedOut, UsageError
 from gossipcache.model.hints import LONGER_TIMEOUT_HINT
 from gossipcache.requests import MAX_TIMEOUT_S
 
+QUEUED_GRACE_S = 0.5
+"""The most grace for a request that was queued. The node may not have counted all of that wait."""
+
 
 class Deadline:
     """The time `timeout_s` from now. None means never, and 0 or less means now, as in Trio."""
@@ -56,3 +59,32 @@ class Deadline:
         elapsed_s = self.elapsed_s
         yield
         self._started_at = time.monotonic() - elapsed_s
+
+
+class ResponseDeadline:
+    """The time by which the node must have finished its response to one request.
+
+    Args:
+        call: The deadline of the whole call.
+        limit_s: The most time that a healthy node takes. Time in its queue does not count.
+        grace_s: For how long after `call` the node may report the timeout itself.
+
+    Attributes:
+        was_queued: Whether the node has said that the request has to wait its turn.
+    """
+
+    def __init__(self, call: Deadline, limit_s: float | None = None, grace_s: float = 0.0) -> None:
+        self._call = call
+        self._limit_s = limit_s
+        self._grace_s = grace_s
+        self._limit = Deadline(limit_s)
+        self.was_queued = False
+
+    @property
+    def remaining_s(self) -> float:
+        return min(self._limit.remaining_s, self._call.remaining_s + self._grace_s)
+
+    def record_queue_notice(self, *, is_waiting: bool) -> None:
+        self.was_queued = True
+        self._grace_s = min(self._grace_s, QUEUED_GRACE_S)
+        self._limit = Deadline(None if is_waiting else self._limit_s)

@@ -14,18 +14,25 @@ import select
 import socket
 import stat
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 from weakref import finalize
 
 from gossipcache.client.caller_errors import raise_if_callers
-from gossipcache.client.deadline import Deadline
+from gossipcache.client.deadline import Deadline, ResponseDeadline
 from gossipcache.client.warnings import warning_handler
-from gossipcache.errors import Busy, GossipcacheError, NotPermitted, SourceChanged, TimedOut
+from gossipcache.errors import (
+    Busy,
+    GossipcacheError,
+    NotPermitted,
+    SourceChanged,
+    TimedOut,
+    make_queue_timeout_error,
+)
 from gossipcache.home.directory import SYSTEM_SOCKET, Home, short_socket_path
-from gossipcache.model.warnings import WARNING_HEADER
+from gossipcache.model.warnings import QUEUE_HEADER, WARNING_HEADER
 from gossipcache.requests import HealthRequest
 from gossipcache.system.fd_passing import (
     MAX_FDS,
@@ -208,14 +215,14 @@ class HttpConnection:
         target: str,
         body: bytes | None,
         headers: Mapping[str, str],
-        get_remaining_s: Callable[[], float],
+        deadline: ResponseDeadline,
         *,
         fds: Sequence[int] = (),
         expect_continue: bool = False,
     ) -> HttpResponse:
         """Send a request, attaching the descriptors `fds`, and read the response head.
 
-        Until the end of the response, each wait asks `get_remaining_s` how long it may take.
+        `deadline` ends every wait, until the end of the response.
 
         With `expect_continue`, status 100 means that the caller should call `send_chunk`, and any
         other status is final (RFC 9110, section 10.1.1). A body that can be read only once is
@@ -224,7 +231,7 @@ class HttpConnection:
         Raises `OSError`, `MalformedResponse`, `StaleConnection` or `TimedOut`.
         """
         assert self._stream is not None
-        self._stream.limit_waits(get_remaining_s)
+        self._stream.limit_waits(deadline)
         self.reusable = False
         lines = [f"{method} {target} HTTP/1.1", "Host: localhost"]
         lines += [f"{name}: {value}" for name, value in headers.items()]
@@ -286,7 +293,7 @@ class HttpConnection:
         assert self._stream is not None
         poller = select.poll()
         poller.register(self._socket, 0)  # poll(2) always reports POLLHUP.
-        return not poller.poll(0) and self._stream.get_remaining_s() > 0
+        return not poller.poll(0) and self._stream.deadline.remaining_s > 0
 
     def _is_at_eof(self) -> bool:
         assert self._reader is not None
@@ -301,13 +308,17 @@ class HttpConnection:
         With `expect_continue`, status 100 is returned instead of skipped.
         """
         assert self._reader is not None
+        assert self._stream is not None
         while True:
             response = HttpResponse(self._reader)
             _hung_homes.discard(self._home.path)
             if response.status >= 200:
                 self.reusable = not response.will_close and not expect_continue
                 return response
-            if expect_continue and response.status == STATUS_CONTINUE:
+            if response.queue_state:
+                is_waiting = response.queue_state == b"waiting"
+                self._stream.deadline.record_queue_notice(is_waiting=is_waiting)
+            elif expect_continue and response.status == STATUS_CONTINUE:
                 return response
 
     def shut_down(self) -> None:
@@ -349,12 +360,12 @@ class _SocketStream(io.RawIOBase):
         self._socket = source
         self._fds = fds
         self._home = home
-        self.get_remaining_s: Callable[[], float] = lambda: math.inf
+        self.deadline = ResponseDeadline(Deadline())
 
-    def limit_waits(self, get_remaining_s: Callable[[], float]) -> None:
-        self.get_remaining_s = get_remaining_s
+    def limit_waits(self, deadline: ResponseDeadline) -> None:
+        self.deadline = deadline
         # A blocking socket sends a large buffer in one system call, without the interpreter's lock.
-        self._socket.setblocking(get_remaining_s() == math.inf)
+        self._socket.setblocking(deadline.remaining_s == math.inf)
 
     def readable(self) -> bool:
         return True
@@ -404,9 +415,11 @@ class _SocketStream(io.RawIOBase):
             raise OSError(errno.EBADF, "the connection belongs to the parent process")
         poller = select.poll()
         poller.register(self._socket, event)
-        has_warned = False
-        while not poller.poll(1000 * max(0, min(self.get_remaining_s(), HEALTH_CHECK_INTERVAL_S))):
-            remaining_s = self.get_remaining_s()
+        deadline, has_warned = self.deadline, False
+        while not poller.poll(1000 * max(0, min(deadline.remaining_s, HEALTH_CHECK_INTERVAL_S))):
+            remaining_s = deadline.remaining_s
+            if remaining_s <= 0 and deadline.was_queued:
+                raise make_queue_timeout_error()
             if remaining_s <= 0:
                 raise TimedOut("timed out waiting for the node to respond", HUNG_NODE_HINT)
             if remaining_s > MIN_CHECKED_WAIT_S and not has_warned and _is_node_hung(self._home):
@@ -430,14 +443,14 @@ def _is_node_hung(home: Home) -> bool:
     if now < _checked_at.get(home.path, -math.inf) + HEALTH_CHECK_INTERVAL_S:
         return False
     _checked_at[home.path] = now
-    deadline = Deadline(HEALTH_CHECK_INTERVAL_S)
+    deadline = ResponseDeadline(Deadline(HEALTH_CHECK_INTERVAL_S))
     method, target = HealthRequest.route.split()
     with closing(HttpConnection(home)) as connection:
         try:
             connection.connect(HEALTH_CHECK_INTERVAL_S)
-            connection.send_request(method, target, None, {}, lambda: deadline.remaining_s)
+            connection.send_request(method, target, None, {}, deadline)
         except TimedOut:
-            return True
+            return not deadline.was_queued
         except OSError as error:
             raise_if_callers(error)
         except (MalformedResponse, StaleConnection, GossipcacheError):
@@ -461,6 +474,7 @@ class HttpResponse:
         warning = headers.get(WARNING_HEADER.encode())
         if warning:
             warning_handler.get()(warning.decode(errors="replace"))
+        self.queue_state = headers.get(QUEUE_HEADER.encode())
         self.will_close = headers.get(b"connection", b"").lower() == b"close"
         self.asks_to_retry = b"retry-after" in headers
         """Whether the node is at its limit of connections, and has not read the request."""

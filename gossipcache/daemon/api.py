@@ -8,12 +8,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from inspect import isawaitable
+from math import inf
 from typing import Any
 
 import trio
+from msgspec.structs import replace
 
 from gossipcache.daemon.handlers import HANDLERS, ApiCall, decode_json_object
-from gossipcache.errors import GossipcacheError, NotFound, NotPermitted, UsageError
+from gossipcache.errors import (
+    GossipcacheError,
+    NotFound,
+    NotPermitted,
+    UsageError,
+    make_queue_timeout_error,
+)
 from gossipcache.home.directory import Home
 from gossipcache.httpd.exchange import JSON_HEADER, Exchange, HttpRequest, status_for_error
 from gossipcache.httpd.ndjson import encode_error_line, encode_line
@@ -54,6 +62,7 @@ class ControlApi:
             with collect_warnings(self._node.name_offline_machines) as exchange.warnings:
                 await self._dispatch(exchange, role)
         finally:
+            self._node.request_queue.leave(exchange)
             self.active_requests -= 1
             self.last_request_at = trio.current_time()
 
@@ -87,7 +96,17 @@ class ControlApi:
             )
         has_json_body = http_request.method in ("POST", "PUT") and not request_type.has_raw_body
         body = decode_json_object(await exchange.read_body()) if has_json_body else {}
-        request = request_type.from_parameters({**http_request.query, **body, **path_parameters})
+        parameters = {**http_request.query, **body, **path_parameters}
+        request = request_type.from_parameters(parameters)
+        if request_type.is_queued and not self._node.request_queue.try_enter(exchange):
+            # A default timeout is no deadline of the caller, so it starts after the wait.
+            timeout_s = getattr(request, "timeout_s", None) if "timeout_s" in parameters else None
+            waited_s = await self._wait_in_queue(exchange, timeout_s or inf)
+            if timeout_s:
+                # With little time left, the command would blame whichever machine it was waiting
+                # for. It therefore keeps half, and the client reports that its deadline has passed.
+                remaining_s = max(timeout_s - round(waited_s, 1), timeout_s / 2)
+                request = replace(request, timeout_s=remaining_s)
         call = ApiCall(exchange, self._node, self._home, is_admin, self._stop, self._low_limits)
         result = HANDLERS[request_type](call, request)
         if isawaitable(result):
@@ -96,6 +115,17 @@ class ControlApi:
             result = self._node.name_offline_machines(result)
             response = {request.result_key: result} if request.result_key else result
             await exchange.respond(200, encode_line(response), [JSON_HEADER])
+
+    async def _wait_in_queue(self, exchange: Exchange, timeout_s: float) -> float:
+        """Wait for the request's turn, and return how long that took. Raises `TimedOut`."""
+        queued_at = trio.current_time()
+        await exchange.send_queue_notice("waiting")
+        with trio.move_on_after(timeout_s) as scope:
+            await self._node.request_queue.enter(exchange, exchange.client)
+        if scope.cancelled_caught:
+            raise make_queue_timeout_error()
+        await exchange.send_queue_notice("started")
+        return trio.current_time() - queued_at
 
 
 def _find_route(request: HttpRequest) -> tuple[type[Request[Any]], dict[str, str]]:

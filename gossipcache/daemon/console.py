@@ -62,6 +62,7 @@ class Console(Frontend):
     """The gateway front end for `/ui/`, and for `/`, which redirects there."""
 
     allows_links = True
+    is_queued = False  # The control API queues those that work on entries.
 
     def __init__(self, api: ControlApi, shared: FrontendContext) -> None:
         super().__init__(shared)

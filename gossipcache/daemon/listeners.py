@@ -29,6 +29,7 @@ LISTEN_BACKLOG = 1024
 PRIVATE_SOCKET_MODE = 0o600
 SHARED_SOCKET_MODE = 0o660
 MAX_LOCAL_CONNECTIONS = 1024
+MAX_GATEWAY_CONNECTIONS = 512
 SHARED_SOCKET_LIMIT_DIVISOR = 4
 """One user of the shared socket may use at most 1/N of the local connection limit."""
 METRICS_PORT_PATHS = {("metrics",), ("health",)}
@@ -69,7 +70,7 @@ class ControlServer:
         """
         try:
             async with trio.open_nursery() as nursery:
-                max_connections = _compute_local_connection_limit()
+                max_connections = _limit_connections(MAX_LOCAL_CONNECTIONS)
                 if shared is not None:
                     max_per_user = max(1, max_connections // SHARED_SOCKET_LIMIT_DIVISOR)
                     await self._start_unix_server(
@@ -151,12 +152,12 @@ class ControlServer:
             task_status.started(address)
 
 
-def _compute_local_connection_limit() -> int:
-    """Return a connection limit that leaves most descriptors for files and peers."""
+def _limit_connections(wanted: int) -> int:
+    """Lower a limit on connections, so that it leaves most descriptors for files and peers."""
     open_files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if open_files == resource.RLIM_INFINITY:
-        return MAX_LOCAL_CONNECTIONS
-    return max(1, min(MAX_LOCAL_CONNECTIONS, open_files // 4))
+        return wanted
+    return max(1, min(wanted, open_files // 4))
 
 
 def _listen_on_shared_socket(path: Path) -> trio.SocketListener:
@@ -217,7 +218,8 @@ async def serve_gateway(
     gateway = Gateway(node, address, load_tokens, console)
     async with trio.open_nursery() as nursery:
         await nursery.start(gateway.run)
-        server = HttpServer(gateway.handle_request, gateway.send_error, tls=tls)
+        max_connections = _limit_connections(MAX_GATEWAY_CONNECTIONS)
+        server = HttpServer(gateway.handle_request, gateway.send_error, max_connections, tls)
         await nursery.start(partial(server.serve, listener, is_unix_socket=False))
         task_status.started(address)
 

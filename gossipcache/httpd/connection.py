@@ -8,10 +8,11 @@ import socket
 import ssl
 import struct
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Hashable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from http import HTTPStatus
+from typing import Literal
 
 import h11
 import trio
@@ -20,11 +21,17 @@ from gossipcache.errors import Busy
 from gossipcache.httpd.body import BODY_BUFFER_BYTES, RawBodyReader
 from gossipcache.httpd.socket_table import find_socket_owner
 from gossipcache.model.ids import Address
+from gossipcache.model.warnings import QUEUE_HEADER
 from gossipcache.system.concurrency import run_in_thread
-from gossipcache.system.fd_passing import measure_ancillary_bytes, pack_fds, unpack_fds
+from gossipcache.system.fd_passing import (
+    get_peer_credentials,
+    measure_ancillary_bytes,
+    pack_fds,
+    unpack_fds,
+)
 
 MAX_REQUEST_HEAD_BYTES = 32 * 1024
-MAX_UNAUTHENTICATED_CONNECTIONS = 256
+MAX_UNAUTHENTICATED_CONNECTIONS = 512
 """Limit on TCP connections without valid credentials, separate from `MAX_CONNECTIONS`."""
 RECEIVE_SIZE_BYTES = 256 * 1024
 MIN_SEND_PROGRESS_BYTES = 256 * 1024
@@ -35,7 +42,9 @@ THREADED_SEND_TIMEOUT_US = 50_000
 """How long that thread waits for the client. The event loop waits for slower ones."""
 IDLE_TIMEOUT_S = 60.0
 CONNECTION_SLOT_TIMEOUT_S = 10.0
-"""How long a new connection waits for a slot when all of them are busy."""
+"""If no slot has been released for this long, the queue for them may be standing still."""
+EVICTION_INTERVAL_S = 1.0
+"""How often a connection that waits for a slot looks for an idle one whose grace has ended."""
 STALLED_CLIENT_GRACE_S = 5.0
 """A TCP client that stalls mid-request for this long can lose its slot to a new connection."""
 RESUMABLE_TIMEOUT_S = 5.0
@@ -49,29 +58,74 @@ DISCONNECT_ERRORS = (trio.BrokenResourceError, trio.ClosedResourceError, h11.Pro
 Headers = Sequence[tuple[str, str]]
 
 
+class WaitingRoomFull(Busy):
+    """Too many connections are waiting for a slot. Unlike after `Busy`, a retry may succeed."""
+
+
 class ConnectionLimiter:
-    """A limit on one user's concurrent connections. At the limit, idle ones are evicted."""
+    """A limit on one user's concurrent connections. At the limit, idle ones are evicted.
+
+    Further connections wait in a queue, for as long as it may still move.
+    """
 
     def __init__(self, limit: int) -> None:
         self._limiter = trio.CapacityLimiter(limit)
+        self._head = trio.StrictFIFOLock()
+        """Held by the connection that gets the next slot."""
         self._idle: dict[trio.CancelScope, float] = {}
         """Idle connections, oldest first, with the Trio time at which each becomes evictable."""
+        self._paused: list[object] = []
+        self._moved_at = 0.0
 
-    async def acquire(self, borrower: object) -> None:
-        """Acquire a slot, evicting an idle connection if necessary, or raise `Busy`."""
+    @property
+    def is_full(self) -> bool:
+        """Whether a new connection would have to wait."""
+        return self._head.locked() or not self._limiter.available_tokens
+
+    async def acquire(self, borrower: object, *, waits_for_work: bool) -> None:
+        """Acquire a slot, evicting an idle connection if necessary, or raise `Busy`.
+
+        With `waits_for_work`, the queue stands still only if every connection is paused. Otherwise
+        it does whenever no slot is released for `CONNECTION_SLOT_TIMEOUT_S`.
+        """
         limiter = self._limiter
-        with suppress(trio.WouldBlock):
+        if not self.is_full:
             limiter.acquire_on_behalf_of_nowait(borrower)
+            self._moved_at = trio.current_time()
             return
+        message = f"too many concurrent requests: {limiter.total_tokens} are already running"
         # Bound the queue, because each waiting connection holds a file descriptor.
-        if self.evict_longest_idle() or self.waiter_count < limiter.total_tokens:
-            with trio.move_on_after(CONNECTION_SLOT_TIMEOUT_S):
-                await limiter.acquire_on_behalf_of(borrower)
-                return
-        raise Busy(f"too many concurrent requests: {limiter.borrowed_tokens} are already running")
+        if self._head.statistics().tasks_waiting >= limiter.total_tokens:
+            raise WaitingRoomFull(message)
+        async with self._head:
+            while (
+                limiter.available_tokens
+                or self.evict_longest_idle()
+                or self._may_move(waits_for_work)
+            ):
+                with trio.move_on_after(EVICTION_INTERVAL_S):
+                    await limiter.acquire_on_behalf_of(borrower)
+                    return
+        raise Busy(message, "make fewer calls at once")
+
+    def _may_move(self, waits_for_work: bool) -> bool:
+        is_working = len(set(self._paused)) < self._limiter.total_tokens
+        if waits_for_work and is_working:
+            return True
+        return trio.current_time() < self._moved_at + CONNECTION_SLOT_TIMEOUT_S
 
     def release(self, borrower: object) -> None:
         self._limiter.release_on_behalf_of(borrower)
+        self._moved_at = trio.current_time()
+
+    @contextmanager
+    def count_as_paused(self, borrower: object) -> Iterator[None]:
+        """Record that only a client can end the block, and that may be waiting for a slot."""
+        self._paused.append(borrower)
+        try:
+            yield
+        finally:
+            self._paused.remove(borrower)
 
     def evict_longest_idle(self) -> bool:
         """Evict the connection that has been idle longest. Return False if none is evictable."""
@@ -83,11 +137,6 @@ class ConnectionLimiter:
                 return True
         return False
 
-    @property
-    def waiter_count(self) -> int:
-        """The number of connections waiting for a slot."""
-        return self._limiter.statistics().tasks_waiting
-
     @contextmanager
     def idle_scope(self, timeout_s: float, grace_s: float = 0.0) -> Iterator[trio.CancelScope]:
         """Mark the connection as idle within the block, and cancel the block after `timeout_s`.
@@ -97,7 +146,7 @@ class ConnectionLimiter:
         now = trio.current_time()
         scope = trio.CancelScope(deadline=now + timeout_s)
         self._idle[scope] = now + grace_s
-        if self.waiter_count:
+        if self._head.locked():
             self.evict_longest_idle()
         try:
             with scope:
@@ -152,6 +201,10 @@ class ServerConnection:
         if not is_unix_socket:
             with suppress(OSError):  # The client has already reset the connection.
                 self.host = self._socket.getpeername()[0]
+        self.client: Hashable = (
+            get_peer_credentials(stream.getsockopt) if is_unix_socket else self.host
+        )
+        """The process or the machine, which takes turns with the others."""
         self._client_uid: int | None = None
         self._stream: trio.abc.Stream = stream
         self.scheme = "http"
@@ -162,6 +215,7 @@ class ServerConnection:
         self._is_unix_socket = is_unix_socket
         self._limiter = limiter
         self._has_slot = False
+        self.is_reused = False
         self._unauthenticated = unauthenticated
         self.fds: list[int] = []
         self.max_fds = 1
@@ -194,13 +248,32 @@ class ServerConnection:
     async def acquire_slot(self) -> None:
         """Mark the connection as authenticated and acquire a slot for it, or raise `Busy`."""
         self._unauthenticated.discard(self)
+        must_wait = self._limiter.is_full
+        if must_wait:
+            await self.send_queue_notice("waiting")
         try:
-            await self._limiter.acquire(self)
+            await self._limiter.acquire(self, waits_for_work=self._is_unix_socket)
         except Busy:
             if not self._is_unix_socket:
                 self._unauthenticated.add(self)
             raise
         self._has_slot = True
+        if must_wait:
+            await self.send_queue_notice("started")
+
+    async def send_queue_notice(self, state: Literal["waiting", "started"]) -> None:
+        """Tell a local client that its request is queued, so that it does not take us for hung.
+
+        Status 100 is the interim response that every client skips. It bypasses h11, which may not
+        have seen the request yet, and would take it for the answer to `Expect: 100-continue`.
+        """
+        if self._is_unix_socket:
+            notice = f"HTTP/1.1 100 Continue\r\n{QUEUE_HEADER}: {state}\r\n\r\n"
+            await self._stream.send_all(notice.encode())
+
+    def count_as_paused(self) -> AbstractContextManager[None]:
+        """See `ConnectionLimiter.count_as_paused`."""
+        return self._limiter.count_as_paused(self)
 
     def release_slot(self) -> None:
         """Stop counting the connection against any limit."""
@@ -236,7 +309,8 @@ class ServerConnection:
         elif not self._is_unix_socket:
             timeout_s, grace_s = IDLE_TIMEOUT_S, STALLED_CLIENT_GRACE_S
         else:
-            yield
+            with self.count_as_paused():
+                yield
             return
         with self.idle_scope(timeout_s, grace_s) as scope:
             yield
@@ -370,12 +444,12 @@ class ServerConnection:
         if self.expects_continue:
             await self.send(h11.InformationalResponse(status_code=100, headers=[]))
 
-    async def reject(self, status: int, body: bytes = b"") -> None:
+    async def reject(self, status: int, body: bytes = b"", *, may_retry: bool = False) -> None:
         """Reject a malformed or unread request. Do nothing if a response has already started."""
         if self._h11.our_state not in (h11.IDLE, h11.SEND_RESPONSE):
             return
         headers = [("content-length", str(len(body))), ("connection", "close")]
-        if status == 503:
+        if may_retry:
             headers.append(("retry-after", "1"))
         head = build_response_head(status, headers)
         with (
@@ -394,7 +468,7 @@ class ServerConnection:
 
     def start_next_cycle(self) -> bool:
         """Prepare for the next request, and return whether the connection can be reused."""
-        self.is_resumable = False
+        self.is_resumable, self.is_reused = False, True
         if self._unsent:  # The client did not read the whole response in time.
             return False
         if self._after_body is not None and self._h11.our_state is h11.DONE:

@@ -107,6 +107,10 @@ class Exchange:
     def __init__(self, connection: ServerConnection, request: HttpRequest) -> None:
         self._connection = connection
         self.request = request
+        self.client = connection.client
+        self.send_queue_notice = connection.send_queue_notice
+        self.count_as_paused = connection.count_as_paused
+        """For these three, see `ServerConnection`."""
         # Descriptors that arrive later belong to the next, pipelined request.
         self._fds, connection.fds = connection.fds, []
         self.body_done = trio.Event()

@@ -19,11 +19,13 @@ import trio
 from gossipcache.errors import Busy, GossipcacheError, Interrupted, from_os_error
 from gossipcache.httpd.connection import (
     DISCONNECT_ERRORS,
+    EVICTION_INTERVAL_S,
     FINAL_RESPONSE_TIMEOUT_S,
     IDLE_TIMEOUT_S,
     ConnectionLimiter,
     ServerConnection,
     UnauthenticatedPool,
+    WaitingRoomFull,
     close_fds,
 )
 from gossipcache.httpd.exchange import Exchange, parse_request
@@ -117,7 +119,8 @@ class HttpServer:
             while await self._serve_request(connection, user, timeout_s):
                 timeout_s = IDLE_TIMEOUT_S
         except Busy as error:
-            await connection.reject(503, encode_error_line(error))
+            may_retry = isinstance(error, WaitingRoomFull)
+            await connection.reject(503, encode_error_line(error), may_retry=may_retry)
         except h11.RemoteProtocolError as error:
             await connection.reject(error.error_status_hint)
         except DISCONNECT_ERRORS:
@@ -135,7 +138,9 @@ class HttpServer:
         """
         event: object = None
         try:
-            with connection.idle_scope(timeout_s) as waiting:
+            # A connection that has waited for its slot must not lose it before its first request.
+            grace_s = 0.0 if connection.is_reused else EVICTION_INTERVAL_S
+            with connection.idle_scope(timeout_s, grace_s) as waiting:
                 event = await connection.next_event()
         except trio.Cancelled:  # The server is shutting down.
             await connection.reject(408)

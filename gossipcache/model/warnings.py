@@ -1,6 +1,8 @@
 """The texts of the warnings that several layers give."""
 
 WARNING_HEADER = "x-gossipcache-warning"
+QUEUE_HEADER = "x-gossipcache-queue"
+"""In an interim response: "waiting" when a request is queued, and "started" when its turn comes."""
 OFFLINE_CAUSE = "another machine is offline"
 """Part of warnings and errors. `StatusReporter.name_offline_machines` puts the names in."""
 NO_QUORUM_WARNING = (

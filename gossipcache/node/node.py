@@ -59,7 +59,13 @@ from gossipcache.system.concurrency import log_errors
 from gossipcache.system.env import BoundPort, Env
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.metrics import Metrics
+from gossipcache.system.work_queue import WorkQueue
 from gossipcache.transfer.store.recovery import open_store
+
+MAX_WORKING_REQUESTS = 32
+"""Enough to fill batches and to hide round trips, but too few for a backlog to outlast a timer."""
+REQUEST_PATIENCE_S = 0.5
+"""If no request has ended for this long, those that are running are taken to be waiting."""
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -112,6 +118,9 @@ class Node:
         self._env = env
         self.config = config
         self.metrics = Metrics()
+        self.request_queue = WorkQueue(MAX_WORKING_REQUESTS, lambda: REQUEST_PATIENCE_S)
+        """Where a client's request waits before it calls the command methods."""
+        self.metrics.requests_waiting.set_function(lambda: self.request_queue.waiting_count)
         self._build_services = partial(
             services_class, env, config, identity, credentials, make_security, self.metrics
         )

@@ -12,11 +12,14 @@ MAX_FDS = 253
 AncillaryMessage = tuple[int, int, bytes]
 
 
-def get_peer_uid(getsockopt: Callable[[int, int, int], bytes]) -> int:
-    """Return the uid of a Unix socket's peer (SO_PEERCRED), given its `getsockopt` method."""
-    # struct ucred is (pid, uid, gid).
+def get_peer_credentials(getsockopt: Callable[[int, int, int], bytes]) -> tuple[int, ...]:
+    """Return the pid, uid and gid of a Unix socket's peer, given its `getsockopt` method."""
     size = 3 * array("I").itemsize
-    return array("I", getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, size))[1]
+    return tuple(array("I", getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, size)))
+
+
+def get_peer_uid(getsockopt: Callable[[int, int, int], bytes]) -> int:
+    return get_peer_credentials(getsockopt)[1]
 
 
 def measure_ancillary_bytes(fd_count: int) -> int:

@@ -90,6 +90,9 @@ class Metrics(Collector):
         )
         self.command_no_space_errors = command_failures.labels("no_space")
         self.command_unavailable_errors = command_failures.labels("unavailable")
+        self.requests_waiting = gauge(
+            "requests_waiting", "Requests of local clients and of the gateway waiting in the queue."
+        )
         self.first_byte_seconds = histogram(
             "first_byte_seconds", "Time to first byte of streaming reads, such as gateway requests."
         )

@@ -111,9 +111,16 @@ class SimCluster(Fleet):
     async def _run_operation(
         self, name: str, operation: str, cid: str, work: Callable[[SimNode], Awaitable[R]]
     ) -> R:
+        async def work_in_turn(node: SimNode) -> R:
+            await node.request_queue.enter(work)
+            try:
+                return await work(node)
+            finally:
+                node.request_queue.leave(work)
+
         started, failure = self.clock.now, ""
         try:
-            return await self.run_on_node(name, work)
+            return await self.run_on_node(name, work_in_turn)
         except BaseException as error:
             failure = format_error(error)
             raise

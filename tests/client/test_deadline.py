@@ -19,11 +19,11 @@ from gossipcache.client import api
 from gossipcache.client.deadline import Deadline
 from gossipcache.client.export.command import build_export_request
 from gossipcache.client.export.turns import take_turn
+from gossipcache.client.http import HUNG_NODE_HINT
 from gossipcache.daemon import listeners
 from gossipcache.errors import TimedOut, UsageError
 from gossipcache.home.directory import Home
 from gossipcache.home.file_lock import FileLock
-from gossipcache.httpd import connection
 from gossipcache.model.results import ImportResult
 from gossipcache.requests import ImportRequest, TaskQuery
 from tests.e2e.cluster import LIMIT_S, BackgroundCall, create_cluster
@@ -85,11 +85,7 @@ def test_watch_goes_on_after_timeout(cache: Cache) -> None:
 
 
 @pytest.mark.slow
-def test_watch_goes_on_when_node_crashes_after_a_long_wait(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    slot_timeout_s = 2.0
-    monkeypatch.setattr(api, "CONNECTION_SLOT_TIMEOUT_S", slot_timeout_s)
+def test_watch_goes_on_when_node_crashes(tmp_path: Path) -> None:
     with create_cluster(tmp_path) as cluster:
         node = cluster.add()
         with Cache(node.home.path, start=False) as cache:
@@ -97,7 +93,7 @@ def test_watch_goes_on_when_node_crashes_after_a_long_wait(
             versions = cache.watch("x", timeout_s=LIMIT_S)
             next(versions)
             waiting = BackgroundCall(lambda: {"digest": next(versions).digest})
-            time.sleep(slot_timeout_s + 0.5)
+            time.sleep(0.5)  # Let the long poll reach the node.
             node.kill()
             cluster.restart(node)
             digest = cache.import_bytes(b"new", "x", replace=True).digest
@@ -161,11 +157,11 @@ def test_call_waits_within_deadline_when_node_has_no_free_connection(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(listeners, "MAX_LOCAL_CONNECTIONS", 1)
-    monkeypatch.setattr(connection, "CONNECTION_SLOT_TIMEOUT_S", 0.05)
     with EmbeddedDaemon(Home(tmp_path / "home")) as daemon:
         upload = api.ControlClient(daemon.home).start_upload(ImportRequest(cid="x"))
-        with closing(upload), pytest.raises(TimedOut):
+        with closing(upload), pytest.raises(TimedOut) as caught:
             daemon.cache.pins(timeout_s=0.5)
+        assert caught.value.hint != HUNG_NODE_HINT
         assert daemon.cache.pins() == ()
 
 

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from gossipcache.client.api import ControlClient
+from gossipcache.client.deadline import Deadline, ResponseDeadline
 from gossipcache.client.http import HttpConnection, MalformedResponse
 from gossipcache.errors import Busy, EntryNotFound, GossipcacheError, NodeUnreachable
 from gossipcache.home.directory import Home, short_socket_path
@@ -156,7 +157,6 @@ def test_call_raises_busy_when_all_slots_are_in_use(
 ) -> None:
     monkeypatch.setattr("gossipcache.daemon.listeners.MAX_LOCAL_CONNECTIONS", 1)
     monkeypatch.setattr("gossipcache.httpd.connection.CONNECTION_SLOT_TIMEOUT_S", 0.01)
-    monkeypatch.setattr("gossipcache.client.api.CONNECTION_SLOT_TIMEOUT_S", 0.1)
     with EmbeddedDaemon(Home(tmp_path / "home")) as daemon:
 
         def parts() -> Iterator[bytes]:
@@ -198,7 +198,7 @@ def test_read_line_spans_chunk_boundaries(tmp_path: Path) -> None:
     with scripted_server(home, (head + chunks,)):
         connection = HttpConnection(home)
         connection.connect(10)
-        response = connection.send_request("GET", "/", None, {}, lambda: 10)
+        response = connection.send_request("GET", "/", None, {}, ResponseDeadline(Deadline(10)))
         assert [response.read_line() for _ in range(4)] == [body, b"1}\n", b"z", b""]
         assert response.is_complete
         assert connection.reusable
@@ -272,7 +272,7 @@ def test_truncated_status_line_is_malformed(tmp_path: Path) -> None:
         connection = HttpConnection(home)
         connection.connect(10)
         with pytest.raises(MalformedResponse):
-            connection.send_request("GET", "/", None, {}, lambda: 10)
+            connection.send_request("GET", "/", None, {}, ResponseDeadline(Deadline(10)))
         connection.close()
 
 

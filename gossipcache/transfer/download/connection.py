@@ -176,6 +176,10 @@ class ParentConnection:
         self._scope = trio.CancelScope()
 
     @property
+    def is_dialling(self) -> bool:
+        return not self._channels
+
+    @property
     def is_writing(self) -> bool:
         """Whether a channel is blocked on a disk write."""
         return any(slot.channel.is_writing for slot in self._channels.values())
