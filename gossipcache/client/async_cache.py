@@ -70,20 +70,28 @@ def _make_async(
         progress = keywords.get("progress")
         if progress is not None:
             keywords["progress"] = partial(from_thread.run_sync, progress)
-        slots, deadline = _get_call_slots(descriptors), Deadline(keywords.get("timeout_s"))
-        action = f"start {sync_method.__name__}()"
-        while True:
-            with move_on_after(deadline.remaining_s):
-                await slots.acquire()
-                break
-            deadline.check(action)
-        try:
-            keywords["timeout_s"] = deadline.delegate(action)
+        async with _hold_slot(keywords.get("timeout_s"), descriptors) as remaining_s:
+            keywords["timeout_s"] = remaining_s
             return await self._run_in_thread(lambda cache: sync_method(cache, *args, **options))
-        finally:
-            slots.release()
 
     return method
+
+
+@asynccontextmanager
+async def _hold_slot(
+    timeout_s: float | None, descriptors: int = CALL_DESCRIPTORS
+) -> AsyncIterator[float | None]:
+    """Hold a slot during the block, and yield what is left of `timeout_s`, or raise `TimedOut`."""
+    slots, deadline, action = _get_call_slots(descriptors), Deadline(timeout_s), "start the call"
+    while True:
+        with move_on_after(deadline.remaining_s):
+            await slots.acquire()
+            break
+        deadline.check(action)
+    try:
+        yield deadline.delegate(action)
+    finally:
+        slots.release()
 
 
 def _get_call_slots(descriptors: int) -> Semaphore:
@@ -164,9 +172,7 @@ class AsyncCache:
         self, prefix: str = "", *, local: Any = False, timeout_s: float | None = None
     ) -> Any:
         """List the entries of the cluster or of this node; see `Cache.list`."""
-        return await self._run_in_thread(
-            lambda cache: cache.list(prefix, local=local, timeout_s=timeout_s)
-        )
+        return await _make_async(Cache.list)(self, prefix, local=local, timeout_s=timeout_s)
 
     async def get_or_create(
         self,
@@ -246,15 +252,17 @@ class AsyncCache:
         cancelled call.
         """
         cache = self._cache._clone()
-        file = await _call_in_thread(
-            cache, lambda: cache.open(name, mode, tag=tag, timeout_s=timeout_s, **options)
-        )
+        async with _hold_slot(timeout_s):
+            file = await _call_in_thread(
+                cache, lambda: cache.open(name, mode, tag=tag, timeout_s=timeout_s, **options)
+            )
+        async_file = AsyncEntryFile(cache, file, timeout_s)
         try:
-            async_file = AsyncEntryFile(cache, file)
             yield async_file
             if async_file._unawaited_write_count:  # As after `json.dump(value, file)`.
                 raise UsageError(f"cannot import {name!r}: a write was not awaited", _WRITE_HINT)
-            await _call_in_thread(cache, lambda: file.__exit__(None, None, None))
+            async with _hold_slot(timeout_s):
+                await _call_in_thread(cache, lambda: file.__exit__(None, None, None))
         finally:
             if isinstance(file, EntryWriter):
                 file.discard()
@@ -273,8 +281,8 @@ class AsyncCache:
 class AsyncEntryFile:
     """The binary file that `AsyncCache.open` yields."""
 
-    def __init__(self, cache: Cache, file: io.BufferedIOBase) -> None:
-        self._cache, self._file = cache, file
+    def __init__(self, cache: Cache, file: io.BufferedIOBase, timeout_s: float | None) -> None:
+        self._cache, self._file, self._timeout_s = cache, file, timeout_s
         self._unawaited_write_count = 0
 
     @property
@@ -284,7 +292,8 @@ class AsyncEntryFile:
 
     async def read(self, count: int = -1) -> bytes:
         """Read up to `count` bytes, or the rest of the file."""
-        return await _call_in_thread(self._cache, partial(self._file.read, count))
+        async with _hold_slot(self._timeout_s):
+            return await _call_in_thread(self._cache, partial(self._file.read, count))
 
     def write(self, data: ReadableBuffer) -> Coroutine[Any, Any, int]:
         """Append all of `data`, and return its size in bytes. This must be awaited."""
