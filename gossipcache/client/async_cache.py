@@ -1,4 +1,13 @@
-"""The async version of `Cache`, for Trio and asyncio."""
+"""The async version of `Cache`, for Trio and asyncio.
+
+The node queues its own work, so calls wait here only to protect this process's descriptors and
+threads. There are two kinds of slots:
+
+- A call holds a slot while it runs in a thread. It waits for nothing but the node, so the slot
+  always comes back.
+- A large write and `get_or_create` keep a connection while the program's own code runs. That code
+  may be waiting for those who queue behind it, so their slots are renewed if the queue stalls.
+"""
 
 from __future__ import annotations
 
@@ -7,13 +16,15 @@ import math
 import os
 import resource
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from contextvars import ContextVar
 from functools import partial, wraps
 from pathlib import Path, PurePath
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeVar, overload
 
 from anyio import (
     CapacityLimiter,
+    Lock,
     Semaphore,
     from_thread,
     get_cancelled_exc_class,
@@ -22,10 +33,10 @@ from anyio import (
 )
 from anyio.lowlevel import RunVar
 
-from gossipcache.client.arguments import AnyPath
+from gossipcache.client.arguments import AnyPath, require_byte_view
 from gossipcache.client.cache import Cache
 from gossipcache.client.deadline import Deadline
-from gossipcache.client.file import EntryWriter
+from gossipcache.client.file import WRITE_BUFFER_BYTES, EntryWriter
 from gossipcache.errors import UsageError
 from gossipcache.model.results import (
     ClusterEntry,
@@ -44,16 +55,22 @@ R = TypeVar("R")
 
 MAX_CONCURRENT_CALLS = 1000
 """Each call takes a thread and a connection. A node accepts slightly more connections."""
-CALL_DESCRIPTORS, FILE_CALL_DESCRIPTORS = 2, 25
-"""How much of the process's limit on descriptors we allow for a call of each kind.
+CALL_DESCRIPTORS, CREATE_DESCRIPTORS, FILE_CALL_DESCRIPTORS = 1, 3, 12
+"""What we reserve for a call, for `get_or_create`, and for a call that works on files.
 
-A call needs one, or about ten if it works on files. The rest is left for the other kind, and for
-the program.
+Each kind of call may reserve half of the process's limit. A call on files rarely needs its whole
+share, which leaves room for the connection slots and for the program.
 """
+STALL_S = 0.5
+"""A queue has stalled if no slot has come back for so long."""
+MAX_STALLS = 60
+"""After so many stalls we go ahead even if descriptors are scarce. An error beats a hang."""
 _WRITE_HINT = "build the text first, and then await file.write(text.encode())"
 
-_call_slots: RunVar[dict[int, Semaphore]] = RunVar("gossipcache")
-"""For each event loop, by the allowance of descriptors."""
+_queues: RunVar[dict[tuple[int, int | None], _SlotQueue]] = RunVar("gossipcache")
+"""For each event loop, by the descriptors of a slot and the depth."""
+_depth = ContextVar("gossipcache", default=0)
+"""How many slots of `_hold_connection_slot` the running code is nested in."""
 
 
 def _make_async(
@@ -77,31 +94,85 @@ def _make_async(
     return method
 
 
+class _SlotQueue:
+    """Hands out slots in order.
+
+    If it `is_renewable` and stalls, it starts a new set of slots. The holders return theirs to the
+    old set, so the limit is back to normal once they have ended.
+    """
+
+    def __init__(self, descriptors: int, *, is_renewable: bool) -> None:
+        self.reserved_descriptors = 0
+        self._is_renewable = is_renewable
+        self._limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        # Renewable sets are small, because all of them come on top of the slots for calls.
+        count = self._limit / 32 if is_renewable else self._limit / 2 / descriptors
+        self._count = min(math.ceil(count), MAX_CONCURRENT_CALLS)
+        self._slots = Semaphore(self._count)
+        self._head = Lock()
+
+    async def acquire(self) -> Semaphore:
+        """Wait for a slot, and return the semaphore to release."""
+        async with self._head:  # Only the first in the queue watches for a stall.
+            if self._is_renewable and not await self._wait_for_free_slot():
+                self._slots = Semaphore(self._count)
+            await self._slots.acquire()
+            return self._slots
+
+    async def _wait_for_free_slot(self) -> bool:
+        """Return True once a slot is free, or False if it is time for new ones."""
+        for _ in range(MAX_STALLS):
+            with move_on_after(STALL_S):
+                async with self._slots:
+                    return True
+            # Holders that are merely slow look the same, so we are in no hurry for the last third.
+            reserved = sum(queue.reserved_descriptors for queue in _queues.get().values())
+            if reserved < self._limit * 2 / 3:
+                break
+        return False
+
+
 @asynccontextmanager
 async def _hold_slot(
-    timeout_s: float | None, descriptors: int = CALL_DESCRIPTORS
+    timeout_s: float | None, descriptors: int = CALL_DESCRIPTORS, depth: int | None = None
 ) -> AsyncIterator[float | None]:
     """Hold a slot during the block, and yield what is left of `timeout_s`, or raise `TimedOut`."""
-    slots, deadline, action = _get_call_slots(descriptors), Deadline(timeout_s), "start the call"
+    queues, key = _queues.get({}), (descriptors, depth)
+    if key not in queues:
+        queues[key] = _SlotQueue(descriptors, is_renewable=depth is not None)
+        _queues.set(queues)
+    queue, deadline, action = queues[key], Deadline(timeout_s), "start the call"
     while True:
         with move_on_after(deadline.remaining_s):
-            await slots.acquire()
+            slots = await queue.acquire()
             break
         deadline.check(action)
+    queue.reserved_descriptors += descriptors
     try:
         yield deadline.delegate(action)
     finally:
+        queue.reserved_descriptors -= descriptors
         slots.release()
 
 
-def _get_call_slots(descriptors: int) -> Semaphore:
-    slots = _call_slots.get({})
-    if descriptors not in slots:
-        limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        count = math.ceil(limit / descriptors)
-        slots[descriptors] = Semaphore(min(count, MAX_CONCURRENT_CALLS))
-        _call_slots.set(slots)
-    return slots[descriptors]
+@asynccontextmanager
+async def _hold_connection_slot(
+    timeout_s: float | None, descriptors: int
+) -> AsyncIterator[float | None]:
+    """Hold a slot for a connection that stays open while the program's own code runs.
+
+    Each depth has its own slots, so that a nested block does not queue behind those that wait for
+    the outer one to end.
+    """
+    depth = _depth.get()
+    async with _hold_slot(timeout_s, descriptors, depth) as remaining_s:
+        _depth.set(depth + 1)
+        try:
+            yield remaining_s
+        finally:
+            # Files may be written in one task and closed in another, and in any order, so `reset`
+            # does not work.
+            _depth.set(min(depth, _depth.get()))
 
 
 class AsyncCache:
@@ -188,7 +259,10 @@ class AsyncCache:
     ) -> Path:
         """Get an entry, or await `create(path)` to create it; see `Cache.get_or_create`."""
         cache = self._cache._clone()
-        async with from_thread.BlockingPortal() as portal:
+        async with (
+            _hold_connection_slot(timeout_s, CREATE_DESCRIPTORS) as remaining_s,
+            from_thread.BlockingPortal() as portal,
+        ):
             call = partial(
                 cache.get_or_create,
                 name,
@@ -197,7 +271,7 @@ class AsyncCache:
                 ttl_s=ttl_s,
                 copies=copies,
                 times=times,
-                timeout_s=timeout_s,
+                timeout_s=remaining_s,
                 progress=progress and (lambda event: from_thread.run_sync(progress, event)),
             )
             try:
@@ -266,6 +340,7 @@ class AsyncCache:
         finally:
             if isinstance(file, EntryWriter):
                 file.discard()
+            await async_file._slot.aclose()
 
     def watch(
         self, name: str, tag: str = "", *, timeout_s: float | None = None
@@ -283,6 +358,8 @@ class AsyncEntryFile:
 
     def __init__(self, cache: Cache, file: io.BufferedIOBase, timeout_s: float | None) -> None:
         self._cache, self._file, self._timeout_s = cache, file, timeout_s
+        self._slot = AsyncExitStack()
+        """Holds the slot of a large write until the block ends."""
         self._unawaited_write_count = 0
 
     @property
@@ -302,6 +379,14 @@ class AsyncEntryFile:
 
     async def _write(self, data: ReadableBuffer) -> int:
         self._unawaited_write_count -= 1
+        # A writer connects when its buffer is full, and stays connected.
+        if 0 < WRITE_BUFFER_BYTES - self._file.tell() <= len(require_byte_view(data)):
+            slot = _hold_connection_slot(self._timeout_s, CALL_DESCRIPTORS)
+            try:
+                await self._slot.enter_async_context(slot)
+            except BaseException:
+                self._cache._abort_calls()  # The file must not be published without `data`.
+                raise
         return await _call_in_thread(self._cache, partial(self._file.write, data))
 
     async def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:

@@ -1,0 +1,160 @@
+"""Tests for the limits that `AsyncCache` puts on concurrent calls."""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import resource
+import signal
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AsyncExitStack
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import anyio
+import pytest
+from anyio.abc import TaskStatus
+
+from gossipcache import AsyncCache
+from gossipcache.client import async_cache
+from gossipcache.client.file import WRITE_BUFFER_BYTES
+from gossipcache.errors import NodeUnreachable, TimedOut
+from gossipcache.home.directory import Home
+from gossipcache.testing import LocalNode, cluster
+
+DESCRIPTOR_LIMIT = 96
+CONNECTION_SLOT_COUNT = DESCRIPTOR_LIMIT // 32
+LIMIT_S = 60.0
+
+Program = Callable[[AsyncCache], Awaitable[None]]
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def node() -> Iterator[LocalNode]:
+    with cluster(1) as (node,):
+        yield node
+
+
+def run_with_few_descriptors(program: Program, node: LocalNode, runtime: str) -> None:
+    """Run `program` in a new process, whose descriptors do not depend on earlier tests."""
+    context = multiprocessing.get_context("spawn")
+    process = context.Process(target=run_program, args=(program, node.home, runtime))
+    process.start()
+    process.join(LIMIT_S)
+    process.kill()
+    process.join()
+    assert process.exitcode == 0
+
+
+def run_program(program: Program, home: Path, runtime: str) -> None:
+    resource.setrlimit(resource.RLIMIT_NOFILE, (DESCRIPTOR_LIMIT, DESCRIPTOR_LIMIT))
+    anyio.run(program, AsyncCache(home, start=False), backend=runtime)
+
+
+async def write(cache: AsyncCache, name: str, size_bytes: int = WRITE_BUFFER_BYTES) -> None:
+    async with cache.open(name, "wb") as file:
+        await file.write(bytes(size_bytes))
+
+
+async def create_file(path: Path) -> None:
+    await anyio.Path(path).write_bytes(b"data")
+
+
+async def make_bursts(node_pid: int, cache: AsyncCache) -> None:
+    async_cache.STALL_S = LIMIT_S  # On a busy machine, the queue would seem to stall.
+
+    async def read(_name: str) -> None:
+        async with cache.open("small/0") as file:
+            assert await file.read() == b"\0"
+
+    calls: dict[str, Callable[[str], Any]] = {
+        "small": partial(write, cache, size_bytes=1),
+        "large": partial(write, cache),
+        "read": read,
+        "list": cache.list,
+        "created": partial(cache.get_or_create, create=create_file),
+    }
+    for kind, call in calls.items():
+        async with anyio.create_task_group() as burst:
+            os.kill(node_pid, signal.SIGSTOP)  # No call can end before the last has started.
+            for number in range(DESCRIPTOR_LIMIT):
+                burst.start_soon(call, f"{kind}/{number}")
+            try:
+                await anyio.sleep(0.3)
+            finally:
+                os.kill(node_pid, signal.SIGCONT)
+
+
+def test_bursts_succeed_when_they_exceed_descriptor_limit(node: LocalNode) -> None:
+    running = Home(node.home).find_running_node()
+    assert running is not None
+    run_with_few_descriptors(partial(make_bursts, running.pid), node, "asyncio")
+
+
+async def hold_files_open(cache: AsyncCache) -> None:
+    writer_count, open_count, all_open = 3 * CONNECTION_SLOT_COUNT, 0, anyio.Event()
+
+    async def wait_for_others(name: str) -> None:
+        nonlocal open_count
+        async with cache.open(name, "wb") as file:
+            await file.write(bytes(WRITE_BUFFER_BYTES))
+            open_count += 1
+            if open_count == writer_count:
+                all_open.set()
+            await all_open.wait()
+
+    async with AsyncExitStack() as stack, anyio.create_task_group() as writers:
+        for number in range(DESCRIPTOR_LIMIT):
+            file = await stack.enter_async_context(cache.open(f"small/{number}", "wb"))
+            await file.write(b"data")
+        for number in range(writer_count):
+            writers.start_soon(wait_for_others, f"large/{number}")
+
+
+def test_open_does_not_hang_when_more_files_are_held_than_slots(node: LocalNode) -> None:
+    run_with_few_descriptors(hold_files_open, node, "trio")
+
+
+async def use_all_slots(cache: AsyncCache) -> None:
+    async_cache.STALL_S = LIMIT_S  # New slots would hide a deadlock or a leak.
+
+    async def create(path: Path) -> None:
+        await cache.get_or_create("inner", create_file)
+        await create_file(path)
+
+    async def hold(name: str, *, task_status: TaskStatus[None]) -> None:
+        async with cache.open(name, "wb") as file:
+            await file.write(bytes(WRITE_BUFFER_BYTES))
+            task_status.started()
+            await anyio.sleep_forever()
+
+    async def write_too_late() -> None:
+        async with cache.open("late", "wb", timeout_s=1) as file:
+            with pytest.raises(TimedOut):
+                await file.write(bytes(WRITE_BUFFER_BYTES))
+
+    async with anyio.create_task_group() as callers:
+        for number in range(2 * CONNECTION_SLOT_COUNT):
+            callers.start_soon(cache.get_or_create, f"outer/{number}", create)
+
+    async with anyio.create_task_group() as holders:
+        for number in range(CONNECTION_SLOT_COUNT):
+            await holders.start(hold, f"held/{number}")
+        holders.start_soon(write, cache, "cancelled")
+        with pytest.raises(NodeUnreachable):
+            await write_too_late()
+        holders.cancel_scope.cancel()
+    assert not await cache.exists("late")
+
+    async with anyio.create_task_group() as holders:
+        for number in range(CONNECTION_SLOT_COUNT):
+            await holders.start(hold, f"held/{number}")
+        holders.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("runtime", ["asyncio", "trio"])
+def test_slots_allow_nesting_timeouts_and_cancellation(node: LocalNode, runtime: str) -> None:
+    run_with_few_descriptors(use_all_slots, node, runtime)
