@@ -86,7 +86,7 @@ A `GossipcacheError` raised by a request handler is re-raised on the calling nod
 Throttle = Callable[[int], Awaitable[int | None]]
 """A function that waits until the rate limit allows sending the given number of bytes.
 
-It returns the limit in bytes per second, or None if there no longer is one.
+It returns this upload's share of the limit in bytes per second, or None if there no longer is one.
 """
 
 

@@ -51,6 +51,8 @@ RECEIVE_BUFFER_BYTES = 32 * 1024
 """Size of a socket read outside a piece body. This also bounds how much of a piece is copied."""
 MESSAGE_QUEUE_SIZE = 8
 """We stop reading from the socket while this many messages are waiting to be consumed."""
+FIRST_SLICE_BYTES = 1024
+"""The first rate-limited slice of a connection is small, because its rate is not known yet."""
 MAX_CANCELLED_PIECES = 4096
 _DISCARD_CHUNK_BYTES = 2**20
 _FIN_BIT = 0x80
@@ -78,6 +80,7 @@ class WebSocketStream(trio.abc.Stream):
         self.ended = trio.Event()
         """Set once the underlying stream is closed or broken."""
         self._received_bytes = 0
+        self._slice_bytes = FIRST_SLICE_BYTES
         self._last_saved_bytes = 0
         """By how much compression has shortened the content that was sent last."""
         self._stream, self._metrics = stream, metrics
@@ -261,7 +264,7 @@ class WebSocketStream(trio.abc.Stream):
         first_slice_bytes = count
         self._stream.rate_limit = None
         if throttle is not None:
-            first_slice_bytes = min(THROTTLED_SLICE_BYTES, count)
+            first_slice_bytes = min(self._slice_bytes, count)
             # Wait before sending the header, because the peer times out partial messages.
             await self._wait_for_limit(throttle, first_slice_bytes)
         async with self._send_lock:
@@ -274,17 +277,19 @@ class WebSocketStream(trio.abc.Stream):
                 )
 
     async def _send_throttled_slices(
-        self, file: DiskFile, start: int, end: int, throttle: Throttle
+        self, file: DiskFile, offset: int, end: int, throttle: Throttle
     ) -> None:
-        for offset in range(start, end, THROTTLED_SLICE_BYTES):
-            size = min(THROTTLED_SLICE_BYTES, end - offset)
+        while size := min(self._slice_bytes, end - offset):
             await self._wait_for_limit(throttle, size)
             await self._send_content(file, offset, size)
+            offset += size
 
     async def _wait_for_limit(self, throttle: Throttle, size: int) -> None:
         # The limit counts bytes on the wire. Those of this slice are not known yet, so we pay for
         # it in full, and deduct what the previous one has saved.
-        self._stream.rate_limit = await throttle(max(0, size - self._last_saved_bytes))
+        rate = self._stream.rate_limit = await throttle(max(0, size - self._last_saved_bytes))
+        # A slice is at most a second's worth, or the peer would take the pauses for silence.
+        self._slice_bytes = min(THROTTLED_SLICE_BYTES, rate or THROTTLED_SLICE_BYTES)
 
     async def _send_content(
         self, file: DiskFile, offset: int, count: int, head: bytes = b""

@@ -18,7 +18,7 @@ from collections.abc import Hashable
 MAX_BURST_S = 0.25
 """After an idle period, a transfer may send this many seconds' worth of data in one burst."""
 THROTTLED_SLICE_BYTES = 64 * 1024
-"""Rate-limited pieces are sent in slices of this size so that the parent does not look stalled."""
+"""Rate-limited pieces are sent in slices up to this size, or the parent would look stalled."""
 
 
 class TokenBucket:
