@@ -39,6 +39,8 @@ class ProgressTracker:
         self.waits_for = ""
         """See `Progress.waits_for`. Use `set_waiting_for` to change it."""
         self._stalled_since = 0.0
+        self.active_at = 0.0
+        """When the command's download last advanced, or was waiting for its turn."""
         self.parent: ProgressTracker | None = None
         """The tracker of a command that is stalled whenever this one is."""
 

@@ -87,6 +87,7 @@ class Have(Message, frozen=True, kw_only=True, tag="have"):
     parent that is downloading or super-seeding sends this message after `OpenBlobResponse` and
     whenever new pieces become available. A child sends this message to a super-seeding parent, on
     the `follow` channel, to decline pieces that the child already has or is fetching elsewhere.
+    While a piece arrives slowly, a child sends an empty slice to show that it is reading.
     """
 
     first: Annotated[int, Meta(ge=0, le=MAX_PIECES - 8, multiple_of=8)]

@@ -105,11 +105,29 @@ class _BufferedChannel:
         self._pending_have = 0
         """Bitmap of the pieces to include in the next `Have` message."""
         self._pending_want = 0
+        self._seen_bytes = channel.received_bytes
+
+    async def receive(self) -> Message:
+        """Return the next control message, and keep it from counting as data."""
+        message = await self.channel.receive()
+        self._seen_bytes = self.channel.received_bytes
+        return message
+
+    def acknowledge_data(self) -> int:
+        """Return how many bytes have arrived since the last call or control message.
+
+        If there are any, an empty `Have` tells the parent that we are reading.
+        """
+        before, self._seen_bytes = self._seen_bytes, self.channel.received_bytes
+        if self._seen_bytes > before:
+            self.send_or_queue(Have(first=0, bits=bytes(1)))
+        return self._seen_bytes - before
 
     def send_or_queue(self, message: Message) -> None:
         """Send a message immediately if possible, or else queue it.
 
-        The queue is bounded, because each request produces at most two messages.
+        The queue stays short, because each request produces at most two messages, and
+        acknowledgements follow only our timers.
         """
         if not self.channel.send_nowait(message):
             self._flush_needed.set()
@@ -169,26 +187,27 @@ class ParentConnection:
         self._digest_tree = digest_tree
         self._emit = emit
         self._channels: dict[int, _BufferedChannel] = {}
-        self._seen_bytes = 0
         self.channel_count = 1
         """Includes the channels that are being opened, and those that could not be."""
         self._latency_bound_majority = 0
         self._scope = trio.CancelScope()
 
     @property
-    def is_dialling(self) -> bool:
-        return not self._channels
+    def is_dialling_slow_node(self) -> bool:
+        """Whether silence is expected, because a dial takes four slow round trips.
+
+        Each of them has a timeout of its own.
+        """
+        return not self._channels and self._transport.round_trips.is_slow(self._node)
 
     @property
     def is_writing(self) -> bool:
         """Whether a channel is blocked on a disk write."""
         return any(slot.channel.is_writing for slot in self._channels.values())
 
-    def poll_received_bytes(self) -> int:
-        """Return the number of bytes received on all channels since the previous call."""
-        before = self._seen_bytes
-        self._seen_bytes = sum(slot.channel.received_bytes for slot in self._channels.values())
-        return self._seen_bytes - before
+    def acknowledge_data(self) -> int:
+        """Acknowledge the data on all channels since the previous call, and return its size."""
+        return sum(slot.acknowledge_data() for slot in self._channels.values())
 
     def poll_latency_bound(self) -> bool:
         """Return whether more channels would help. Call this once for each response."""
@@ -283,7 +302,7 @@ class ParentConnection:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._channels[slot].flush_loop, self._piece_count)
                 while True:
-                    self._handle_message(await channel.receive())
+                    self._handle_message(await self._channels[slot].receive())
         finally:
             await channel.aclose()
 

@@ -209,6 +209,12 @@ class DropParent(Struct, frozen=True):
     reason: DropReason
 
 
+class ReportLongQueue(Struct, frozen=True):
+    """Ask the scheduler to replace a parent that has kept our requests queued for long."""
+
+    parent: NodeId
+
+
 class ReportSilence(Struct, frozen=True):
     """Log that a parent has stalled, so that its pieces are now requested from others too."""
 
@@ -253,6 +259,7 @@ Effect = (
     | RecordPiece
     | CancelPieceRequest
     | DropParent
+    | ReportLongQueue
     | ReportSilence
     | ReportCorruption
     | SendHave

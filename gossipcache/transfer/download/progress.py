@@ -88,6 +88,8 @@ class DownloadProgress:
     waits_for: str = ""
     """The nodes that a stalled download is waiting for, or empty while pieces are arriving."""
     saved_by_source: Mapping[NodeId, int] = field(default_factory=dict)
+    busy_parent: NodeId | None = None
+    """The parent at which the download is waiting for its turn. That is not a stall."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -61,6 +61,8 @@ PARENT = NodeId(b"p" * 32)
 class BreakingChannel:
     """A channel whose flush fails just as the parent's final message arrives."""
 
+    received_bytes = 0
+
     def __init__(self, last_word: BlobRefused | Exception) -> None:
         self.on_break: Callable[[], None] = lambda: None
         self._last_word = last_word

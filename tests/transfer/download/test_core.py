@@ -46,6 +46,7 @@ from gossipcache.transfer.download.events import (
     ParentsAssigned,
     PieceReceived,
     RecordPiece,
+    ReportLongQueue,
     RequestQueued,
     RequestRejected,
     SendHave,
@@ -657,15 +658,19 @@ def test_busy_parent_does_not_delay_download_from_idle_parent() -> None:
     assert swarm.dropped == {}
 
 
-def test_parent_is_dropped_after_queue_timeout() -> None:
-    swarm = (
-        SwarmSimulation(4, {A: FakeParent(queues_forever=True)})
-        .start()
-        .run(until=PARENT_QUEUE_TIMEOUT_S)
-    )
-    assert swarm.dropped == {}
-    swarm.run(until=PARENT_QUEUE_TIMEOUT_S + 3.0)
-    assert swarm.dropped == {A: "busy"}
+def test_parent_is_reported_but_kept_after_queue_timeout() -> None:
+    core = core_with_queued_requests()
+    core.handle_event(RequestQueued(A, 1), PARENT_QUEUE_TIMEOUT_S - 1.0)
+    assert core.handle_timeout(PARENT_QUEUE_TIMEOUT_S - 1.0) == []
+    assert core.handle_timeout(PARENT_QUEUE_TIMEOUT_S) == [ReportLongQueue(A)]
+    assert core.handle_timeout(PARENT_QUEUE_TIMEOUT_S + 1.0) == []
+
+
+def test_stalled_parent_is_not_blamed_once_it_queues_the_request() -> None:
+    core = core_with_queued_requests()
+    core.handle_timeout(PARENT_STALL_TIMEOUT_S)
+    core.handle_event(RequestQueued(A, 1), PARENT_STALL_TIMEOUT_S + 1.0)
+    assert core.collect_faults(PARENT_STALL_TIMEOUT_S + 1.0) == ()
 
 
 def test_endlessly_queueing_parents_do_not_delay_download() -> None:
