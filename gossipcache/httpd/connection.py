@@ -121,6 +121,8 @@ class ConnectionLimiter:
     @contextmanager
     def count_as_paused(self, borrower: object) -> Iterator[None]:
         """Record that only a client can end the block, and that may be waiting for a slot."""
+        if borrower not in self._paused:  # A stream to or from a slow client still moves.
+            self._moved_at = trio.current_time()
         self._paused.append(borrower)
         try:
             yield
