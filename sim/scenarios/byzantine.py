@@ -61,7 +61,7 @@ async def parent_queues_forever(ctx: ScenarioContext) -> None:
     """Make a parent queue every piece request without ever serving it.
 
     A child with an honest parent must not wait for the stalling parent. A child with no other
-    parent must keep waiting, and finish once an honest holder returns.
+    parent must ask for another, and finish once an honest holder returns.
     """
     cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
@@ -77,7 +77,13 @@ async def parent_queues_forever(ctx: ScenarioContext) -> None:
         await ctx.faults.inject(Kill(node=name))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(partial(cluster.export, "n3", CID, timeout_s=2 * LONG_QUEUE_S))
-        await trio.sleep(LONG_QUEUE_S)
+        sessions = cluster.node("n3").services.scheduler_client._sessions
+        await trio.sleep(LONG_QUEUE_S / 2)
+        await cluster.expect_eventually(
+            "the scheduler takes the malicious parent away",
+            lambda: any(session._state.parents == () for session in sessions.values()),
+            LONG_QUEUE_S / 2,
+        )
         await ctx.faults.inject(Restart(node="n0"))
 
 
