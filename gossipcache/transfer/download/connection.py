@@ -187,6 +187,7 @@ class ParentConnection:
         self._digest_tree = digest_tree
         self._emit = emit
         self._channels: dict[int, _BufferedChannel] = {}
+        self.dialled_at = trio.current_time()
         self.channel_count = 1
         """Includes the channels that are being opened, and those that could not be."""
         self._latency_bound_majority = 0
