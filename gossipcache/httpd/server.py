@@ -37,6 +37,7 @@ from gossipcache.system.fd_passing import MAX_FDS, get_peer_uid
 from gossipcache.system.fork_safety import close_in_forked_children
 
 MAX_CONNECTIONS = 256
+ACCEPT_BATCH_SIZE = 64
 UNIX_SEND_BUFFER_BYTES = 2**20
 """SO_SNDBUF for Unix sockets: large enough for the server and the client to work in parallel."""
 FIRST_REQUEST_TIMEOUT_S = 10.0
@@ -47,6 +48,35 @@ _log = logging.getLogger("gossipcache.daemon")
 
 Handler = Callable[[Exchange], Awaitable[None]]
 ErrorHandler = Callable[[Exchange, GossipcacheError], Awaitable[None]]
+
+
+class _BatchListener(trio.abc.Listener[trio.SocketStream]):
+    """A listener that accepts many waiting connections in one pass of the event loop.
+
+    Trio accepts one. On a busy node, a burst would then wait in the kernel's backlog, where clients
+    do not take turns, and where we cannot tell them that we are alive.
+    """
+
+    def __init__(self, listener: trio.SocketListener) -> None:
+        self._listener = listener
+        self._socket = socket.socket(fileno=os.dup(listener.socket.fileno()))
+        self._socket.setblocking(False)
+        self._count = 0
+        # An embedding application may fork workers.
+        close_in_forked_children(listener.socket)
+        close_in_forked_children(self._socket)
+
+    async def accept(self) -> trio.SocketStream:
+        self._count += 1
+        if self._count % ACCEPT_BATCH_SIZE:
+            with suppress(OSError):  # Nobody is waiting, or Trio's listener meets the same error.
+                accepted, _ = self._socket.accept()
+                return trio.SocketStream(trio.socket.from_stdlib_socket(accepted))
+        return await self._listener.accept()
+
+    async def aclose(self) -> None:
+        self._socket.close()
+        await self._listener.aclose()
 
 
 class HttpServer:
@@ -101,9 +131,8 @@ class HttpServer:
                 await trio.aclose_forcefully(stream)
                 await close_fds(connection.fds)
 
-        close_in_forked_children(listener.socket)  # An embedding application may fork workers.
         async with trio.open_nursery() as nursery:
-            await nursery.start(trio.serve_listeners, handle_stream, [listener])
+            await nursery.start(trio.serve_listeners, handle_stream, [_BatchListener(listener)])
             task_status.started()
 
     async def _serve_connection(self, connection: ServerConnection, user: int | None) -> None:
