@@ -6,12 +6,15 @@ import os
 import signal
 import subprocess
 import sys
+from contextlib import ExitStack
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from gossipcache.files.scratch import register_scratch, remove_abandoned_scratch
 from gossipcache.home.directory import Home
+from gossipcache.home.file_lock import FileLock
 from tests.embedded import DOWNLOADED_BYTES, EmbeddedDaemon
 
 PRELUDE = """
@@ -56,8 +59,17 @@ def test_scratch_stays_when_its_command_is_running(tmp_path: Path) -> None:
     with register_scratch(home, tmp_path / "output") as token:
         directory = tmp_path / f".gossipcache-{token}.part"
         directory.mkdir()
-        remove_abandoned_scratch(home.checkouts_path)
+        with patch("gossipcache.files.scratch._own_tokens", set()):  # As in another process.
+            remove_abandoned_scratch(home.checkouts_path)
         assert directory.exists()
+
+
+def test_concurrent_commands_of_one_process_do_not_try_each_others_locks(tmp_path: Path) -> None:
+    home, count = Home(tmp_path / "home"), 10
+    with patch("gossipcache.files.scratch.FileLock", wraps=FileLock) as lock, ExitStack() as stack:
+        for _ in range(count):
+            stack.enter_context(register_scratch(home, tmp_path / "output"))
+    assert lock.call_count == count
 
 
 def test_register_scratch_yields_token_when_home_is_unusable(tmp_path: Path) -> None:
