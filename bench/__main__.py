@@ -15,6 +15,7 @@ import click
 
 import gossipcache
 from bench import compression, delta, directories, everyday, readers, sizes, ssh, wan
+from bench.burst import measure_burst
 from bench.compression import measure_compression
 from bench.delta import MAX_RUNS, measure_delta
 from bench.delta_data import DATA_LAYOUT
@@ -50,6 +51,7 @@ BENCHMARKS: dict[str, Callable[[BenchmarkParams], Report]] = {
     "sizes": measure_sizes,
     "readers": measure_readers,
     "stat": measure_latency,
+    "burst": measure_burst,
     "wan": measure_wan,
     "delta": measure_delta,
     "compression": measure_compression,
