@@ -39,6 +39,7 @@ from gossipcache.net.frames import (
 )
 from gossipcache.net.interface import PieceSink, Throttle
 from gossipcache.protocol.codec import MAX_MESSAGE_BYTES
+from gossipcache.system.compression import MIN_BLOCK_BYTES
 from gossipcache.system.concurrency import cancel_when_set
 from gossipcache.system.env import ByteStream
 from gossipcache.system.filesystem import DiskFile
@@ -51,8 +52,6 @@ RECEIVE_BUFFER_BYTES = 32 * 1024
 """Size of a socket read outside a piece body. This also bounds how much of a piece is copied."""
 MESSAGE_QUEUE_SIZE = 8
 """We stop reading from the socket while this many messages are waiting to be consumed."""
-FIRST_SLICE_BYTES = 1024
-"""The first rate-limited slice of a connection is small, because its rate is not known yet."""
 MAX_CANCELLED_PIECES = 4096
 _DISCARD_CHUNK_BYTES = 2**20
 _FIN_BIT = 0x80
@@ -80,7 +79,8 @@ class WebSocketStream(trio.abc.Stream):
         self.ended = trio.Event()
         """Set once the underlying stream is closed or broken."""
         self._received_bytes = 0
-        self._slice_bytes = FIRST_SLICE_BYTES
+        self._slice_bytes = MIN_BLOCK_BYTES
+        """The size of the next rate-limited slice. A smaller one would not be compressed."""
         self._last_saved_bytes = 0
         """By how much compression has shortened the content that was sent last."""
         self._stream, self._metrics = stream, metrics
@@ -289,7 +289,8 @@ class WebSocketStream(trio.abc.Stream):
         # it in full, and deduct what the previous one has saved.
         rate = self._stream.rate_limit = await throttle(max(0, size - self._last_saved_bytes))
         # A slice is at most a second's worth, or the peer would take the pauses for silence.
-        self._slice_bytes = min(THROTTLED_SLICE_BYTES, rate or THROTTLED_SLICE_BYTES)
+        slice_bytes = min(THROTTLED_SLICE_BYTES, rate or THROTTLED_SLICE_BYTES)
+        self._slice_bytes = max(MIN_BLOCK_BYTES, slice_bytes)
 
     async def _send_content(
         self, file: DiskFile, offset: int, count: int, head: bytes = b""
