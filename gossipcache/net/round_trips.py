@@ -55,12 +55,9 @@ class RoundTripTable:
         """Return whether `node` has recently answered, but late."""
         return self._estimates_s.get(node, 0.0) >= SLOW_ROUND_TRIP_S
 
-    def extend(self, timeout_s: float, node: NodeId | None = None) -> float:
-        """Return `timeout_s`, or more if `node` is slow. None stands for the slowest node."""
-        if node is None:
-            estimate_s = max(self._estimates_s.values(), default=0.0)
-        else:
-            estimate_s = self._estimates_s.get(node, 0.0)
+    def extend(self, timeout_s: float, *nodes: NodeId) -> float:
+        """Return `timeout_s`, or more if one of `nodes` is slow."""
+        estimate_s = max((self._estimates_s.get(node, 0.0) for node in nodes), default=0.0)
         return max(timeout_s, TIMEOUT_ROUND_TRIPS * estimate_s)
 
     @contextmanager

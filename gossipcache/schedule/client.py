@@ -199,7 +199,8 @@ class SchedulerClient:
         """Flush several tasks and return those that no replica accepted in time."""
         announcer = self._announcer
         pending = list(dict.fromkeys(task_ids))
-        with trio.move_on_after(self._transport.round_trips.extend(timeout_s)) as scope:
+        timeout_s = self._transport.round_trips.extend(timeout_s, *announcer.list_replicas())
+        with trio.move_on_after(timeout_s) as scope:
             while True:
                 pending = list(filterfalse(announcer.is_update_delivered, pending))
                 if not pending:

@@ -21,7 +21,7 @@ async def test_timeout_is_extended_only_for_the_slow_node_and_within_a_bound(
     table = RoundTripTable()
     record(table, SLOW, 2.0)
     record(table, OTHER, 0.1)
-    assert [table.extend(1.0, node) for node in (SLOW, OTHER, None)] == [12.0, 1.0, 12.0]
+    assert (table.extend(1.0, OTHER, SLOW), table.extend(1.0, OTHER)) == (12.0, 1.0)
     record(table, SLOW, 3600.0)
     assert table.extend(1.0, SLOW) == 30.0
 

@@ -227,9 +227,9 @@ class RecordClient:
     def short_timeout_s(self) -> float:
         """The timeout for an operation that the caller retries later or can do without.
 
-        It is longer while some node is slow, because that may be part of the quorum.
+        It is longer while a scheduler is slow, because that may be part of the quorum.
         """
-        return self._rpc.round_trips.extend(self._config.request_timeout_s)
+        return self._rpc.round_trips.extend(self._config.request_timeout_s, *self._schedulers)
 
     def expire_epoch(self) -> None:
         """Accept lower epochs again, because the schedulers of the latest one may be excluded."""
@@ -766,7 +766,11 @@ class RecordClient:
                 scope.cancel()
 
         async def wait_for_attempt(node: NodeId) -> None:
-            while not await self._round_trips.wait(finished, trio.current_time(), delay_s):
+            # Two coordinators preempt each other, so a slow link must not cause a hedge. Our own
+            # replica waits for the others.
+            awaited = nodes if node == self._me else [node]
+            wait_s = self._rpc.round_trips.extend(delay_s, *awaited) if write_count else delay_s
+            while not await self._round_trips.wait(finished, trio.current_time(), wait_s):
                 if not (write_count > 1 and self._directory.is_alive(node)):
                     return
 

@@ -398,6 +398,7 @@ class RecordServer:
         responses: ResponsesByNode = {}
         outstanding = len(messages)
         sent_at, progress = trio.current_time(), trio.Event()
+        timeout_s = self._rpc.round_trips.extend(MIN_PAXOS_TIMEOUT_S, *messages)
 
         async def send_to(node: NodeId, message: Message, finished: trio.Event) -> None:
             nonlocal outstanding
@@ -421,7 +422,7 @@ class RecordServer:
         async def repair_missed(
             node: NodeId, message: PaxosAcceptRequest, finished: trio.Event
         ) -> None:
-            await self._round_trips.wait(finished, sent_at, MIN_PAXOS_TIMEOUT_S)
+            await self._round_trips.wait(finished, sent_at, timeout_s)
             self._enqueue_repairs(_find_unaccepted_keys(message, responses.get(node)))
 
         for node, message in messages.items():
@@ -430,7 +431,7 @@ class RecordServer:
             if isinstance(message, PaxosAcceptRequest):
                 nursery.start_soon(repair_missed, node, message, finished)
         while outstanding and not (is_sufficient(responses) and self._is_clock_skew_tolerable()):
-            if not await self._round_trips.wait(progress, sent_at, MIN_PAXOS_TIMEOUT_S):
+            if not await self._round_trips.wait(progress, sent_at, timeout_s):
                 break
             progress = trio.Event()
         return dict(responses)

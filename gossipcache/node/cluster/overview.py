@@ -106,7 +106,7 @@ class StatusPoller:
             members = tuple(member for member in members if member.is_scheduler)
         polls = [(member, self._polls[member.node_id]) for member in members]
         self._start_polls([member for member in members if member.is_live])
-        with trio.move_on_after(self.transport.round_trips.extend(RESPONSE_WAIT_S)):
+        with trio.move_on_after(self.transport.round_trips.extend(RESPONSE_WAIT_S, *self._polls)):
             for _, poll in polls:
                 if poll.done is not None and not poll.failure:
                     await poll.done.wait()
