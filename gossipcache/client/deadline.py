@@ -88,3 +88,8 @@ class ResponseDeadline:
         self.was_queued = True
         self._grace_s = min(self._grace_s, QUEUED_GRACE_S)
         self._limit = Deadline(None if is_waiting else self._limit_s)
+
+    def record_hang(self) -> None:
+        """Count the time again, because the queue of a node that hangs does not move."""
+        self.was_queued = False
+        self._limit = Deadline(self._limit_s)

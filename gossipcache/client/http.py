@@ -418,13 +418,22 @@ class _SocketStream(io.RawIOBase):
         deadline, has_warned = self.deadline, False
         while not poller.poll(1000 * max(0, min(deadline.remaining_s, HEALTH_CHECK_INTERVAL_S))):
             remaining_s = deadline.remaining_s
-            if remaining_s <= 0 and deadline.was_queued:
+            if remaining_s <= 0 and (deadline.was_queued or self._has_unread_notice()):
                 raise make_queue_timeout_error()
             if remaining_s <= 0:
                 raise TimedOut("timed out waiting for the node to respond", HUNG_NODE_HINT)
             if remaining_s > MIN_CHECKED_WAIT_S and not has_warned and _is_node_hung(self._home):
                 _warn_about_hang(self._home)
                 has_warned = True
+            if deadline.was_queued and self._home.path in _hung_homes:
+                deadline.record_hang()
+
+    def _has_unread_notice(self) -> bool:
+        """Return whether the node has queued a request whose long body we are still sending."""
+        with suppress(BlockingIOError, ConnectionResetError):
+            head = self._socket.recv(MAX_HEAD_LINE_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+            return QUEUE_HEADER.encode() in head
+        return False
 
 
 def _warn_about_hang(home: Home) -> None:

@@ -62,7 +62,7 @@ class ControlApi:
             with collect_warnings(self._node.name_offline_machines) as exchange.warnings:
                 await self._dispatch(exchange, role)
         finally:
-            self._node.request_queue.leave(exchange)
+            self._node.request_queue.leave(exchange.job)
             self.active_requests -= 1
             self.last_request_at = trio.current_time()
 
@@ -98,7 +98,7 @@ class ControlApi:
         body = decode_json_object(await exchange.read_body()) if has_json_body else {}
         parameters = {**http_request.query, **body, **path_parameters}
         request = request_type.from_parameters(parameters)
-        if request_type.is_queued and not self._node.request_queue.try_enter(exchange):
+        if request_type.is_queued and not self._node.request_queue.try_enter(exchange.job):
             # A default timeout is no deadline of the caller, so it starts after the wait.
             timeout_s = getattr(request, "timeout_s", None) if "timeout_s" in parameters else None
             waited_s = await self._wait_in_queue(exchange, timeout_s or inf)
@@ -121,7 +121,7 @@ class ControlApi:
         queued_at = trio.current_time()
         await exchange.send_queue_notice("waiting")
         with trio.move_on_after(timeout_s) as scope:
-            await self._node.request_queue.enter(exchange, exchange.client)
+            await self._node.request_queue.enter(exchange.job)
         if scope.cancelled_caught:
             raise make_queue_timeout_error()
         await exchange.send_queue_notice("started")

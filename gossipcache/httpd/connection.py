@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import socket
@@ -9,7 +10,7 @@ import ssl
 import struct
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Hashable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from http import HTTPStatus
 from typing import Literal
@@ -74,7 +75,8 @@ class ConnectionLimiter:
         """Held by the connection that gets the next slot."""
         self._idle: dict[trio.CancelScope, float] = {}
         """Idle connections, oldest first, with the Trio time at which each becomes evictable."""
-        self._paused: list[object] = []
+        self.paused: list[object] = []
+        """The connections that wait for their clients, or for a call that is yet to connect."""
         self._moved_at = 0.0
 
     @property
@@ -109,7 +111,7 @@ class ConnectionLimiter:
         raise Busy(message, "make fewer calls at once")
 
     def _may_move(self, waits_for_work: bool) -> bool:
-        is_working = len(set(self._paused)) < self._limiter.total_tokens
+        is_working = len(set(self.paused)) < self._limiter.total_tokens
         if waits_for_work and is_working:
             return True
         return trio.current_time() < self._moved_at + CONNECTION_SLOT_TIMEOUT_S
@@ -120,14 +122,14 @@ class ConnectionLimiter:
 
     @contextmanager
     def count_as_paused(self, borrower: object) -> Iterator[None]:
-        """Record that only a client can end the block, and that may be waiting for a slot."""
-        if borrower not in self._paused:  # A stream to or from a slow client still moves.
+        """Add a connection to `paused` for the duration of the block, which may be nested."""
+        if borrower not in self.paused:  # A stream to or from a slow client still moves.
             self._moved_at = trio.current_time()
-        self._paused.append(borrower)
+        self.paused.append(borrower)
         try:
             yield
         finally:
-            self._paused.remove(borrower)
+            self.paused.remove(borrower)
 
     def evict_longest_idle(self) -> bool:
         """Evict the connection that has been idle longest. Return False if none is evictable."""
@@ -273,9 +275,12 @@ class ServerConnection:
             notice = f"HTTP/1.1 100 Continue\r\n{QUEUE_HEADER}: {state}\r\n\r\n"
             await self._stream.send_all(notice.encode())
 
+    def is_paused(self) -> bool:
+        return self in self._limiter.paused
+
     def count_as_paused(self) -> AbstractContextManager[None]:
         """See `ConnectionLimiter.count_as_paused`."""
-        return self._limiter.count_as_paused(self)
+        return self._limiter.count_as_paused(self) if self._has_slot else nullcontext()
 
     def release_slot(self) -> None:
         """Stop counting the connection against any limit."""
@@ -311,10 +316,8 @@ class ServerConnection:
         elif not self._is_unix_socket:
             timeout_s, grace_s = IDLE_TIMEOUT_S, STALLED_CLIENT_GRACE_S
         else:
-            with self.count_as_paused():
-                yield
-            return
-        with self.idle_scope(timeout_s, grace_s) as scope:
+            timeout_s = grace_s = math.inf
+        with self.count_as_paused(), self.idle_scope(timeout_s, grace_s) as scope:
             yield
         if scope.cancelled_caught:
             raise trio.BrokenResourceError("client timed out")

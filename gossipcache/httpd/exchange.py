@@ -20,6 +20,7 @@ from gossipcache.httpd.connection import Headers, ServerConnection, build_respon
 from gossipcache.httpd.socket_table import ROOT_UID
 from gossipcache.model.warnings import WARNING_HEADER
 from gossipcache.system.filesystem import Buffer
+from gossipcache.system.work_queue import Job
 
 MAX_REQUEST_TARGET_BYTES = 16 * 1024
 MAX_QUERY_PARAMS = 64
@@ -107,10 +108,11 @@ class Exchange:
     def __init__(self, connection: ServerConnection, request: HttpRequest) -> None:
         self._connection = connection
         self.request = request
-        self.client = connection.client
+        self.job = Job(request.user, connection.client, connection.is_paused)
+        """Stands for this request in the node's queue."""
         self.send_queue_notice = connection.send_queue_notice
         self.count_as_paused = connection.count_as_paused
-        """For these three, see `ServerConnection`."""
+        """For both, see `ServerConnection`."""
         # Descriptors that arrive later belong to the next, pipelined request.
         self._fds, connection.fds = connection.fds, []
         self.body_done = trio.Event()

@@ -25,6 +25,7 @@ from gossipcache.model.results import (
 )
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.requests import CopyRequest, DeleteRequest, ExportRequest, ImportRequest, TaskQuery
+from gossipcache.system.work_queue import Job
 from gossipcache.transfer.store.rows import Blob
 from sim.cluster.client import SimNode
 from sim.cluster.error_log import format_error
@@ -112,11 +113,12 @@ class SimCluster(Fleet):
         self, name: str, operation: str, cid: str, work: Callable[[SimNode], Awaitable[R]]
     ) -> R:
         async def work_in_turn(node: SimNode) -> R:
-            await node.request_queue.enter(work)
+            job = Job()
+            await node.request_queue.enter(job)
             try:
                 return await work(node)
             finally:
-                node.request_queue.leave(work)
+                node.request_queue.leave(job)
 
         started, failure = self.clock.now, ""
         try:

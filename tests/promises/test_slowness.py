@@ -20,12 +20,20 @@ import trio
 from gossipcache import Cache
 from gossipcache.client import api
 from gossipcache.client.api import ControlClient
+from gossipcache.client.deadline import Deadline
+from gossipcache.client.http import HUNG_NODE_HINT
 from gossipcache.daemon import listeners
 from gossipcache.errors import Busy, NodeUnreachable, TimedOut, make_queue_timeout_error
 from gossipcache.home.directory import Home
 from gossipcache.httpd import connection
 from gossipcache.node import node as node_module
-from gossipcache.requests import ClaimRequest, ImportRequest, StatRequest, TaskQuery
+from gossipcache.requests import (
+    BatchImportRequest,
+    ClaimRequest,
+    ImportRequest,
+    StatRequest,
+    TaskQuery,
+)
 from gossipcache.testing import cluster
 from sim.cluster.cluster import SimCluster
 from sim.faults.injection.injector import FaultInjector
@@ -90,6 +98,17 @@ def test_deadline_is_not_extended_when_a_laptop_is_slow() -> None:
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
+def test_slow_scheduler_leaves_time_for_a_cached_export_when_it_falls_silent() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "file", FILE_BYTES)
+        await delay_uplink(world, "n1")
+        await FaultInjector(world).inject(Pause(node="n1", for_s=10 * LIMIT_S))
+        assert (await world.export("n0", "file", timeout_s=5.0)).warnings
+
+    run_in_cluster(test, nodes=2)
+
+
 # The queue of requests
 
 
@@ -97,7 +116,7 @@ def test_deadline_is_not_extended_when_a_laptop_is_slow() -> None:
 def narrow_daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[EmbeddedDaemon]:
     """Run a node with the entry `x`, and a window of one place that no request loses."""
     monkeypatch.setattr(node_module, "MAX_WORKING_REQUESTS", 1)
-    monkeypatch.setattr(node_module, "REQUEST_PATIENCE_S", LIMIT_S)
+    monkeypatch.setattr(node_module, "REQUEST_PATIENCE_S", 10 * LIMIT_S)
     with EmbeddedDaemon(Home(tmp_path / "home")) as daemon:
         daemon.put("x", b"data")
         yield daemon
@@ -154,6 +173,34 @@ def test_time_in_the_queue_does_not_count_against_a_default_timeout(
             assert narrow_daemon.cache.members()
         assert stat.result().size == 4
         write.result()
+
+
+@pytest.mark.slow
+def test_long_batch_says_so_when_its_deadline_expires_in_the_queue(
+    narrow_daemon: EmbeddedDaemon,
+) -> None:
+    entries = [(ImportRequest(cid=str(number)), bytes(2**20)) for number in range(8)]
+    client = ControlClient(narrow_daemon.home).with_deadline(Deadline(2.0))
+    with pause_import(narrow_daemon), pytest.raises(TimedOut) as caught:
+        list(client.run_batch(BatchImportRequest(), entries))
+    assert caught.value.hint == QUEUE_TIMEOUT.hint
+
+
+@pytest.mark.slow
+def test_default_timeout_applies_again_when_the_node_hangs_with_a_queue(
+    narrow_daemon: EmbeddedDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(api, "RESPONSE_GRACE_S", 0.5)
+    monkeypatch.setattr("gossipcache.client.http.HEALTH_CHECK_INTERVAL_S", 0.5)
+    client, request = ControlClient(narrow_daemon.home), StatRequest(TaskQuery("x"))
+    with ThreadPoolExecutor(1) as pool, pause_import(narrow_daemon):
+        stat = pool.submit(client.send, request, timeout_s=2.0)
+        while "gossipcache_requests_waiting 1.0" not in read_metrics(narrow_daemon.home):
+            assert not stat.done()
+        narrow_daemon.freeze()
+        error = stat.exception(LIMIT_S)
+    assert isinstance(error, TimedOut)
+    assert error.hint == HUNG_NODE_HINT
 
 
 # The limit on connections

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable
-
 import pytest
 import trio
 import trio.testing
 
-from gossipcache.system.work_queue import WorkQueue
+from gossipcache.system.work_queue import Job, WorkQueue
 
 SIZE = 4
 PATIENCE_S = 1.0
@@ -24,22 +22,22 @@ class Jobs:
         self.running_count = self.peak_count = 0
         self._nursery = nursery
 
-    async def add(self, name: str, duration_s: float, client: Hashable = None) -> None:
-        self._nursery.start_soon(self._run, name, duration_s, client)
+    async def add(self, name: str, duration_s: float, job: Job | None = None) -> None:
+        self._nursery.start_soon(self._run, name, duration_s, job or Job())
         await trio.testing.wait_all_tasks_blocked()
 
     async def add_many(self, count: int, duration_s: float, name: str = "job") -> None:
         for number in range(count):
             await self.add(f"{name} {number}", duration_s)
 
-    async def _run(self, name: str, duration_s: float, client: Hashable) -> None:
-        await self.queue.enter(name, client)
+    async def _run(self, name: str, duration_s: float, job: Job) -> None:
+        await self.queue.enter(job)
         self.started_at[name] = trio.current_time()
         self.running_count += 1
         self.peak_count = max(self.peak_count, self.running_count)
         await trio.sleep(duration_s)
         self.running_count -= 1
-        self.queue.leave(name)
+        self.queue.leave(job)
 
 
 async def test_queue_runs_a_window_of_jobs_in_order(
@@ -58,7 +56,7 @@ async def test_other_client_does_not_wait_for_the_backlog(
 ) -> None:
     jobs = Jobs(nursery)
     await jobs.add_many(100, 0.5)
-    await jobs.add("other", 0.5, client="other")
+    await jobs.add("other", 0.5, Job(client="other"))
     await trio.sleep(FOREVER_S)
     assert jobs.started_at["other"] == 0.5
 
@@ -72,7 +70,7 @@ async def test_jobs_that_never_end_do_not_block_the_queue(
     await trio.sleep(FOREVER_S / 2)
     assert len(jobs.started_at) == 6 * SIZE
     assert max(jobs.started_at.values()) == patience_count * PATIENCE_S
-    assert jobs.queue.try_enter("late")
+    assert jobs.queue.try_enter(Job())
 
 
 async def test_overtaken_jobs_lose_their_places(
@@ -103,9 +101,32 @@ async def test_cancelled_job_takes_no_place(
 ) -> None:
     jobs = Jobs(nursery)
     await jobs.add_many(SIZE, 0.5)
+    cancelled = Job()
     with trio.move_on_after(0.1):
-        await jobs.queue.enter("cancelled")
-    jobs.queue.leave("cancelled")
-    assert not jobs.queue.try_enter("early")
+        await jobs.queue.enter(cancelled)
+    jobs.queue.leave(cancelled)
+    assert not jobs.queue.try_enter(Job())
     await trio.sleep(0.5)
-    assert all(map(jobs.queue.try_enter, range(SIZE)))
+    assert all(jobs.queue.try_enter(Job()) for _ in range(SIZE))
+
+
+async def test_user_gains_no_turns_with_more_clients(
+    autojump_clock: trio.abc.Clock, nursery: trio.Nursery
+) -> None:
+    jobs = Jobs(nursery)
+    for number in range(100):
+        await jobs.add(f"job {number}", 0.5, Job("greedy", client=number))
+    await jobs.add("other", 0.5, Job("other"))
+    await trio.sleep(FOREVER_S)
+    assert jobs.started_at["other"] == 0.5
+
+
+async def test_paused_jobs_lose_their_places_although_others_keep_ending(
+    autojump_clock: trio.abc.Clock, nursery: trio.Nursery
+) -> None:
+    jobs = Jobs(nursery)
+    for number in range(SIZE - 1):
+        await jobs.add(f"paused {number}", FOREVER_S, Job(is_paused=lambda: True))
+    await jobs.add_many(SIZE + 1, 0.75)
+    await trio.sleep(1.0)
+    assert len(jobs.started_at) == (SIZE - 1) + (SIZE + 1)
