@@ -21,6 +21,8 @@ ROUND_TRIP_S = 2.0
 ONSET_S = 20.0
 """Long enough for each member to have probed the laptop once."""
 BURST_CALLS = 150
+MAX_RUNNING_DOWNLOADS = 64
+"""The window of requests, and as many again that have lost their places."""
 UPLINK_BYTES_PER_S = 500_000
 
 
@@ -43,7 +45,11 @@ async def request_burst(ctx: ScenarioContext) -> None:
             for cid in cids:
                 nursery.start_soon(call, cid)
 
-    export = partial(cluster.export, SERVER)
+    async def export(cid: str) -> None:
+        await cluster.export(SERVER, cid)
+        running_count = cluster.node(SERVER).services.downloads.running_count
+        assert running_count <= MAX_RUNNING_DOWNLOADS, f"{running_count} downloads ran at once"
+
     await expect_no_blame(cluster, "exports", partial(run_burst, export))
     await expect_no_blame(cluster, "imports", partial(run_burst, import_twice))
     dropped_count = cluster.sum_metric("parents_dropped")
@@ -114,12 +120,20 @@ async def run_each_command(cluster: SimCluster, *, writer: str, reader: str) -> 
 async def expect_no_blame(
     cluster: SimCluster, description: str, work: Callable[[], Awaitable[object]]
 ) -> None:
-    """Run `work`, and report a violation if a member is declared dead meanwhile."""
+    """Run `work`, and report a violation if a member is declared dead meanwhile.
+
+    In a cluster of two, each knows by now that the other is slow, so none may even be suspected.
+    """
+
+    def is_blamed(name: str) -> bool:
+        if len(cluster.machines) == 2:
+            return len(cluster.alive_members(name)) < 2
+        return bool(cluster.nodes_considering_down(name))
 
     async def watch_members() -> None:
-        while not any(map(cluster.nodes_considering_down, cluster.machines)):  # noqa: ASYNC110
+        while not any(map(is_blamed, cluster.machines)):  # noqa: ASYNC110
             await trio.sleep(0.1)
-        cluster.report_violation(f"a member was declared dead during the {description}")
+        cluster.report_violation(f"a member was blamed during the {description}")
 
     started_at = trio.current_time()
     async with trio.open_nursery() as nursery:

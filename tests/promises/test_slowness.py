@@ -257,4 +257,7 @@ def test_gateway_serves_every_request_when_500_connections_ask_at_once(tmp_path:
                 return client.getresponse().read() == name.encode() + content
 
         with ThreadPoolExecutor(count) as pool:
-            assert all(pool.map(get, [name for _, name in files]))
+            results = [pool.submit(get, name) for _, name in files]
+            while "gossipcache_requests_waiting 0.0" in read_metrics(Home(reader.home)):
+                assert not all(result.done() for result in results), "no request was queued"
+            assert all(result.result() for result in results)
