@@ -37,6 +37,7 @@ from gossipcache.model.ids import Address
 from gossipcache.node.commands.single_flight import PROCESS_KEY, build_claim_name, get_process_id
 from gossipcache.requests import ImportRequest, TaskQuery
 from gossipcache.system.filesystem import BytesFile
+from gossipcache.system.work_queue import Job
 from sim.cluster.client import SimNode
 from sim.cluster.machine import DATA_DIR
 from sim.cluster.oracle import write_tree
@@ -156,6 +157,7 @@ class Recorder:
     data: bytes = b""
     response_started: bool = False
     is_ndjson: bool = False
+    job: Job = field(default_factory=Job)
 
     async def authenticate(self, verify: Callable[[], object], **_options: object) -> object:
         return verify()
