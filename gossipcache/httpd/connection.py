@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import os
 import re
+import select
 import socket
 import ssl
 import struct
@@ -220,6 +221,7 @@ class ServerConnection:
         self._limiter = limiter
         self._has_slot = False
         self.is_reused = False
+        self._is_sending = False
         self._unauthenticated = unauthenticated
         self.fds: list[int] = []
         self.max_fds = 1
@@ -276,7 +278,12 @@ class ServerConnection:
             await self._stream.send_all(notice.encode())
 
     def is_paused(self) -> bool:
-        return self in self._limiter.paused
+        """Return whether we wait for the client, and not merely for a turn in the event loop."""
+        if self not in self._limiter.paused:
+            return False
+        poller = select.poll()
+        poller.register(self._socket, select.POLLOUT if self._is_sending else select.POLLIN)
+        return not poller.poll(0)
 
     def count_as_paused(self) -> AbstractContextManager[None]:
         """See `ConnectionLimiter.count_as_paused`."""
@@ -398,6 +405,7 @@ class ServerConnection:
             )
         if self.scheme == "https" and len(parts) > 1:
             parts = [memoryview(b"".join(parts))]
+        self._is_sending = True
         try:
             while parts:
                 with self.fail_if_client_stalls():
@@ -406,7 +414,7 @@ class ServerConnection:
                         count = await self._send_some(parts, fds)
                         parts, fds, sent_bytes = _skip_bytes(parts, count), (), sent_bytes + count
         finally:
-            self._unsent = parts
+            self._unsent, self._is_sending = parts, False
 
     async def _send_some(self, parts: list[memoryview], fds: Sequence[int]) -> int:
         """Send as much of `parts` as the socket accepts, and return the number of bytes sent."""

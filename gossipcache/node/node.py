@@ -66,6 +66,8 @@ MAX_WORKING_REQUESTS = 32
 """Enough to fill batches and to hide round trips, but too few for a backlog to outlast a timer."""
 REQUEST_PATIENCE_S = 0.5
 """If no request has ended for this long, those that are running are taken to be waiting."""
+MAX_REQUEST_PATIENCE_S = 4.0
+"""The same while a scheduler is slow. More requests would then only add to its backlog."""
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -118,7 +120,7 @@ class Node:
         self._env = env
         self.config = config
         self.metrics = Metrics()
-        self.request_queue = WorkQueue(MAX_WORKING_REQUESTS, lambda: REQUEST_PATIENCE_S)
+        self.request_queue = WorkQueue(MAX_WORKING_REQUESTS, self._compute_patience_s)
         """Where a client's request waits before it calls the command methods."""
         self.metrics.requests_waiting.set_function(lambda: self.request_queue.waiting_count)
         self._build_services = partial(
@@ -161,6 +163,11 @@ class Node:
                     await port.aclose()
                 with log_errors(self.metrics, "closing the store"):
                     await run_in_worker(store.close)
+
+    def _compute_patience_s(self) -> float:
+        round_trips, membership = self.services.transport.round_trips, self.services.membership
+        patience_s = round_trips.extend(REQUEST_PATIENCE_S, *membership.schedulers())
+        return min(patience_s, MAX_REQUEST_PATIENCE_S)
 
     def _get_scheduler_time(self) -> float:
         running = self._running  # Worker threads call this, so it may change.

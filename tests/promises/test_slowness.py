@@ -34,6 +34,7 @@ from gossipcache.requests import (
     StatRequest,
     TaskQuery,
 )
+from gossipcache.system.work_queue import Job
 from gossipcache.testing import cluster
 from sim.cluster.cluster import SimCluster
 from sim.faults.injection.injector import FaultInjector
@@ -112,11 +113,27 @@ def test_slow_scheduler_leaves_time_for_a_cached_export_when_it_falls_silent() -
 # The queue of requests
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("is_slow", "expected_s"), [(False, 0.5), (True, 4.0)])
+def test_full_window_is_kept_longer_while_a_scheduler_is_slow(
+    is_slow: bool, expected_s: float
+) -> None:
+    async def test(world: SimCluster) -> None:
+        if is_slow:
+            await delay_uplink(world, "n1")
+        queue, started_at = world.node("n0").request_queue, trio.current_time()
+        for _ in range(node_module.MAX_WORKING_REQUESTS + 1):
+            await queue.enter(Job())
+        assert trio.current_time() - started_at == pytest.approx(expected_s, abs=0.01)
+
+    run_in_cluster(test, nodes=2)
+
+
 @pytest.fixture
 def narrow_daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[EmbeddedDaemon]:
     """Run a node with the entry `x`, and a window of one place that no request loses."""
     monkeypatch.setattr(node_module, "MAX_WORKING_REQUESTS", 1)
-    monkeypatch.setattr(node_module, "REQUEST_PATIENCE_S", 10 * LIMIT_S)
+    monkeypatch.setattr(node_module.Node, "_compute_patience_s", lambda _node: 10 * LIMIT_S)
     with EmbeddedDaemon(Home(tmp_path / "home")) as daemon:
         daemon.put("x", b"data")
         yield daemon
