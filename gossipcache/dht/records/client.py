@@ -765,7 +765,7 @@ class RecordClient:
             if outcomes:
                 scope.cancel()
 
-        async def wait_for_attempt(node: NodeId) -> None:
+        async def wait_for_attempt(node: NodeId, nodes: Sequence[NodeId]) -> None:
             # Two coordinators preempt each other, so a slow link must not cause a hedge. Our own
             # replica waits for the others.
             awaited = nodes if node == self._me else [node]
@@ -788,7 +788,7 @@ class RecordClient:
                             finished = trio.Event()
                             nursery.start_soon(send_to, node, request)
                             request = retry_request or request
-                            await wait_for_attempt(node)
+                            await wait_for_attempt(node, nodes)
                     await trio.sleep(compute_backoff_s(attempt, self._env.rng))
         if not outcomes:
             raise make_quorum_timeout_error()
