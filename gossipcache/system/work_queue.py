@@ -104,7 +104,8 @@ class WorkQueue:
             # Too many jobs are running. Starting one for every two that end brings their number
             # down without stopping the queue, like TCP's rate halving (RFC 6937).
             self._outside_count += 1
-            del self._window[: self._outside_count % 2]
+            if self._window and self._outside_count % 2:
+                del self._window[0]
         overtaken = job.number - 2 * self._size
         self._window = [other for other in self._window if other.number > overtaken]
         job.number = 0
@@ -129,7 +130,8 @@ class WorkQueue:
                 self._released_at = now
         # A young job may be waiting only for the first bytes of its client.
         cutoff = now - patience_s / 2
-        self._window = [
-            job for job in self._window if job.started_at > cutoff or not job.is_paused()
-        ]
+        old_jobs = [job for job in self._window if job.started_at <= cutoff]
+        for job in old_jobs:
+            if job.is_paused():
+                self._window.remove(job)
         return len(self._window) < self._size
