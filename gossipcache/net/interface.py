@@ -12,7 +12,6 @@ from typing import Protocol, TypeVar
 from gossipcache.auth.credentials import Credentials
 from gossipcache.auth.trust import NodeClaims
 from gossipcache.model.ids import Address, NodeId
-from gossipcache.net.round_trips import RoundTripTable
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.messages.rpc import ConnectionPurpose
 from gossipcache.protocol.signing import PublicKey
@@ -180,6 +179,14 @@ class PieceChannel(Protocol):
 ChannelHandler = Callable[[PieceChannel], Awaitable[None]]
 
 
+class RoundTrips(Protocol):
+    """Knows which nodes are slow. `net.round_trips.RoundTripTable` documents the methods."""
+
+    def is_slow(self, node: NodeId) -> bool: ...
+
+    def extend(self, timeout_s: float, *nodes: NodeId) -> float: ...
+
+
 class RpcTransport(Protocol):
     """Requests and notifications between this node and other nodes.
 
@@ -187,7 +194,8 @@ class RpcTransport(Protocol):
     dialled.
     """
 
-    round_trips: RoundTripTable
+    @property
+    def round_trips(self) -> RoundTrips: ...
 
     def register_handler(self, message_type: type[M], handler: MessageHandler[M]) -> None:
         """Set the handler for `message_type`. Call once per type, before the node starts."""

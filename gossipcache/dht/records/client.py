@@ -205,7 +205,7 @@ class RecordClient:
         self._local_replica = local_replica
         self._ring_changed = trio.Event()
         """Set when schedulers join or leave, which may give a record a new owner."""
-        self._schedulers: set[NodeId] = set()
+        self._schedulers: tuple[NodeId, ...] = ()
         self._request_scopes = WeakKeyDictionary[trio.CancelScope, None]()
         """The scopes of the requests in progress. Unlike a set, this has a reproducible order."""
         self._cache: LRUCache[TaskId, ReachableRead] = LRUCache(RECORD_CACHE_SIZE)
@@ -242,8 +242,8 @@ class RecordClient:
 
     def on_members_changed(self) -> None:
         """Restart the watches, whose owners may have changed, and requests that may be stuck."""
-        before, self._schedulers = self._schedulers, set(self._directory.ring().members)
-        if before - self._schedulers:
+        before, self._schedulers = self._schedulers, tuple(self._directory.ring().members)
+        if not set(before).issubset(self._schedulers):
             # A coordinator would keep waiting for the lost scheduler, and keep retrying. If it is
             # asked again, it says at once which records are degraded.
             for scope in self._request_scopes:
