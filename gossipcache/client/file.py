@@ -90,7 +90,8 @@ class EntryFile(io.RawIOBase):
         if not request.sparse:  # Start the download now; the first read waits for it.
             self._fill_readahead_window(only_if_cached=True)
         else:
-            self._request_range(lambda _part: None, OFFSET_PAST_END, OFFSET_PAST_END + 1)
+            start, stop = OFFSET_PAST_END, OFFSET_PAST_END + 1
+            self._request_range(lambda _part: None, start, stop, only_if_cached=True)
         is_digest_name = is_sha256_cid(request.task.cid)
         self._needs_digest = is_digest_name and not (request.sparse or self._is_cached)
         self._prefix_bytes = 0

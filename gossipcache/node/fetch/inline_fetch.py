@@ -1,4 +1,7 @@
-"""Fetch small blobs in batches over the control connection, instead of downloading each one."""
+"""Fetch small blobs in batches over the control connection, instead of downloading each one.
+
+A blob that is too large for one response is only offered; see `inline_parts`.
+"""
 
 from __future__ import annotations
 
@@ -18,14 +21,17 @@ from gossipcache.errors import GossipcacheError
 from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.net.interface import Peer, RpcTransport
+from gossipcache.node.fetch.inline_parts import InlinePartClient, InlinePartServer
 from gossipcache.node.members import Members
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.records import MAX_TASKS_PER_MESSAGE
 from gossipcache.protocol.messages.transfer import (
+    MAX_INLINE_BLOB_BYTES,
     MAX_INLINE_CONTENT_BYTES,
     InlineContentEntry,
     InlineContentRequest,
     InlineContentResponse,
+    InlinePartRequest,
 )
 from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
@@ -54,8 +60,13 @@ class InlineContent:
     source: NodeId
 
 
-def is_inline_size(reference: Reference) -> bool:
-    return reference.size <= MAX_INLINE_CONTENT_BYTES and reference.signed.manifest.kind != "tree"
+def is_inline_size(reference: Reference, limit_bytes: int = MAX_INLINE_CONTENT_BYTES) -> bool:
+    return reference.size <= limit_bytes and reference.signed.manifest.kind != "tree"
+
+
+def needs_parts(reference: Reference) -> bool:
+    """Return whether a blob is fetched inline, but does not fit in one response."""
+    return is_inline_size(reference, MAX_INLINE_BLOB_BYTES) and not is_inline_size(reference)
 
 
 @dataclass
@@ -71,10 +82,22 @@ class InlineFetcher:
     store: Store
     catalog: Catalog
     limits: TransferLimits
+    part_server: InlinePartServer
     suggest_holders: SuggestHolders
 
     def __post_init__(self) -> None:
+        self._part_client = InlinePartClient(self.transport, self.limits)
         self.transport.register_handler(InlineContentRequest, self._handle_request)
+        self.transport.register_handler(InlinePartRequest, self.part_server.handle_request)
+
+    async def fetch_parts(self, holder: NodeId, reference: Reference) -> InlineContent | None:
+        """Fetch a blob that `holder` has offered in parts. Return None if that fails."""
+        try:
+            data = await self._part_client.fetch(holder, reference.blob_id, reference.size)
+        except GossipcacheError:
+            return None
+        entry = InlineContentEntry(reference.blob_id, data, ())
+        return self.verify_entry(reference.signed, holder, entry)
 
     async def fetch_from_node(
         self, node: NodeId, references: Sequence[Reference]
@@ -142,7 +165,7 @@ class InlineFetcher:
         """Respond with as many of the blobs as fit in a message, within the upload limits."""
         limits, metrics = self.limits, self.metrics
         page = self._select_page(request)
-        stored = [reference for _, reference in page if reference is not None]
+        stored = [item for _, item in page if item is not None and not needs_parts(item)]
         found: dict[BlobId, bytes] = {}
         if stored:
             async with limits.upload_slot(peer.node_id):
@@ -156,6 +179,8 @@ class InlineFetcher:
         def build_entry(key: bytes, reference: Reference | None) -> InlineContentEntry:
             if reference is not None and reference.blob_id in found:
                 return InlineContentEntry(reference.blob_id, found[reference.blob_id], ())
+            if reference is not None and self.part_server.try_offer(reference, peer.node_id):
+                return InlineContentEntry(reference.blob_id, None, ())
             holders = self.suggest_holders(TaskId(key), peer.node_id) if request.by_task else ()
             return InlineContentEntry(None, None, holders)
 
@@ -171,7 +196,9 @@ class InlineFetcher:
                 reference = catalog.find_referrer(BlobId(key))
             if reference is not None and not self._can_serve(reference):
                 reference = None
-            remaining_bytes -= _ENTRY_OVERHEAD_BYTES + (0 if reference is None else reference.size)
+            remaining_bytes -= _ENTRY_OVERHEAD_BYTES
+            if reference is not None and not needs_parts(reference):
+                remaining_bytes -= reference.size
             if page and remaining_bytes < 0:
                 break
             page.append((key, reference))
@@ -179,7 +206,7 @@ class InlineFetcher:
 
     def _can_serve(self, reference: Reference) -> bool:
         return (
-            reference.size <= MAX_INLINE_CONTENT_BYTES
+            (reference.size <= MAX_INLINE_CONTENT_BYTES or needs_parts(reference))
             and self.catalog.has_complete_blob(reference.blob_id)
             and not reference.is_expired(self.records.clock.confirmed_time())
         )
@@ -238,6 +265,13 @@ class InlineSearch:
         received = self._entries.get(task_id)
         return None if received is None else self._fetcher.verify_entry(signed, *received)
 
+    def find_offer(self, task_id: TaskId, blob_id: BlobId) -> NodeId | None:
+        """Return the node that has offered a task's blob in parts, if there is one."""
+        if task_id not in self._entries:
+            return None
+        node, entry = self._entries[task_id]
+        return node if entry.blob_id == blob_id and entry.data is None else None
+
     def _plan_requests(self) -> dict[NodeId, list[TaskId]]:
         by_node: dict[NodeId, list[TaskId]] = {}
         ready, self._ready = self._ready, {}
@@ -270,8 +304,9 @@ class InlineSearch:
             async with aclosing(fetcher.request_entries(node, task_ids, by_task=True)) as entries:
                 async for key, entry in entries:
                     task_id = TaskId(key)
-                    if entry.data is not None and node != fetcher.members.node_id:
-                        await fetcher.throttle_download(len(entry.data))
+                    if entry.blob_id is not None and node != fetcher.members.node_id:
+                        if entry.data is not None:
+                            await fetcher.throttle_download(len(entry.data))
                         self._entries[task_id] = node, entry
                         self._missing.pop(task_id, None)
                     elif entry.holders:

@@ -23,6 +23,8 @@ Small tasks are fetched in batches over the control connection instead:
     any node                           holder or replica
     InlineContentRequest      ->
                               <-       InlineContentResponse
+    InlinePartRequest         ->       (for a blob that was offered in parts)
+                              <-       InlinePartResponse
 """
 
 from __future__ import annotations
@@ -185,6 +187,8 @@ class CorruptionNotification(Message, frozen=True, kw_only=True, tag="corruption
 
 MAX_INLINE_CONTENT_BYTES = 64 * 1024
 """The limit on the total content in one response."""
+MAX_INLINE_BLOB_BYTES = 256 * 1024
+"""The largest blob that is fetched inline, in several responses if necessary."""
 MAX_SUGGESTED_HOLDERS = 4
 
 
@@ -199,8 +203,8 @@ class InlineContentRequest(Message, frozen=True, kw_only=True, tag="get_contents
 class InlineContentEntry(CompactRecord, frozen=True):
     """A complete blob, which the receiver verifies against the root in its manifest.
 
-    `data` is None if the blob is too large or the responder lacks it. A replica that was asked by
-    task id then suggests some complete `holders`.
+    A `blob_id` without `data` offers a blob in parts. Both are None if the responder does not serve
+    the blob inline. A replica that was asked by task id then suggests some complete `holders`.
     """
 
     blob_id: Digest | None
@@ -212,6 +216,19 @@ class InlineContentResponse(Message, frozen=True, kw_only=True, tag="contents"):
     """The requested content, in request order, truncated to fit in one message."""
 
     contents: Annotated[tuple[InlineContentEntry, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
+
+
+class InlinePartRequest(Message, frozen=True, kw_only=True, tag="get_part"):
+    """A request for 64 KiB of a blob that the responder has offered in parts."""
+
+    blob_id: BlobIdBytes
+    offset: Annotated[int, Meta(ge=0, lt=MAX_INLINE_BLOB_BYTES)]
+
+
+class InlinePartResponse(Message, frozen=True, kw_only=True, tag="part"):
+    """The part, which is shorter at the end of the blob. The receiver verifies the whole blob."""
+
+    data: Annotated[bytes, Meta(max_length=MAX_INLINE_CONTENT_BYTES)]
 
 
 class DownloadRateRequest(Message, frozen=True, kw_only=True, tag="download_rate"):

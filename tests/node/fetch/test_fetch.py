@@ -16,6 +16,7 @@ from gossipcache.model.results import BatchItemResult, ExportResult
 from gossipcache.net.interface import Peer
 from gossipcache.node.space.manager import Priority
 from gossipcache.protocol.messages.transfer import (
+    MAX_INLINE_BLOB_BYTES,
     MAX_INLINE_CONTENT_BYTES,
     InlineContentEntry,
     InlineContentRequest,
@@ -168,7 +169,7 @@ def test_content_up_to_inline_limit_is_fetched_inline(size: int) -> None:
 @pytest.mark.slow
 def test_content_above_inline_limit_is_downloaded_in_pieces() -> None:
     async def test(world: SimCluster) -> None:
-        await import_small(world, "n0", 1, MAX_INLINE_CONTENT_BYTES + 1)
+        await import_small(world, "n0", 1, MAX_INLINE_BLOB_BYTES + 1)
         await export_one(world, "n1", 0)
         assert get_metric(world, "n0", "inline_sent_bytes") == 0
         assert get_metric(world, "n0", "piece_sent_bytes") > 0

@@ -1,0 +1,163 @@
+"""Transfer a blob of up to 256 KiB over the control connection, in parts of 64 KiB.
+
+Such a blob is a single piece, so a session with the scheduler would cost more than the transfer.
+But other messages wait behind the parts, and every reader takes a whole copy. A reader therefore
+keeps few parts in flight, and a holder leaves a blob that is in demand to the swarm.
+"""
+
+from __future__ import annotations
+
+from contextlib import closing
+from dataclasses import dataclass
+from typing import Literal
+
+import trio
+from cachetools import LRUCache, TTLCache
+
+from gossipcache.errors import Busy, EntryNotFound, GossipcacheError, NodeUnreachable, TimedOut
+from gossipcache.model.ids import BlobId, NodeId
+from gossipcache.net.interface import Peer, RpcTransport
+from gossipcache.node.batcher import Batcher
+from gossipcache.protocol.messages.transfer import (
+    MAX_INLINE_CONTENT_BYTES,
+    InlinePartRequest,
+    InlinePartResponse,
+)
+from gossipcache.system.concurrency import map_concurrent
+from gossipcache.system.env import Env
+from gossipcache.system.metrics import Metrics
+from gossipcache.transfer.limits import TransferLimits
+from gossipcache.transfer.store.reader import BlobReader
+from gossipcache.transfer.store.rows import Reference
+
+MIN_WINDOW_PARTS, MAX_WINDOW_PARTS = 2, 16
+TARGET_DELAY_S = 0.25
+"""A part that takes longer shrinks the window, and any other grows it, as in LEDBAT (RFC 6817)."""
+PART_TIMEOUT_S = 5.0
+GROUP_COMMIT_DELAY_S = 0.05
+"""How long a complete blob waits for others that are in flight."""
+OFFER_TTL_S = 1.0
+"""For how long a blob that was offered to one node is not offered to another."""
+MAX_THROTTLE_S = 1.0
+"""Behind a longer wait for `upload_rate`, a download is better, because it reports its wait."""
+MAX_TABLE_ENTRIES = 4096
+
+
+class InlinePartClient:
+    """Requests parts, within a window for each holder."""
+
+    def __init__(self, transport: RpcTransport, limits: TransferLimits) -> None:
+        self._transport = transport
+        self._limits = limits
+        self._windows = LRUCache[NodeId, trio.CapacityLimiter](MAX_TABLE_ENTRIES)
+        self._window_drained = trio.Event()
+
+    async def fetch(self, holder: NodeId, blob_id: BlobId, size: int) -> bytes:
+        """Return the unverified content of a blob. Raises the error of the first failed part."""
+        window = self._windows.setdefault(holder, trio.CapacityLimiter(MIN_WINDOW_PARTS))
+
+        async def fetch_part(offset: int) -> bytes:
+            async with window:
+                if self._windows.get(holder) is not window:
+                    raise NodeUnreachable("an earlier request for a part has failed")
+                part_bytes = min(size - offset, MAX_INLINE_CONTENT_BYTES)
+                await self._limits.throttle(self._limits.download, part_bytes)
+                request = InlinePartRequest(blob_id=blob_id, offset=offset)
+                return await self._send_request(holder, request, window)
+
+        offsets = range(0, size, MAX_INLINE_CONTENT_BYTES)
+        parts = await map_concurrent(offsets, fetch_part, limit=len(offsets))
+        # Blobs that are returned together are stored together, which shares their syncs.
+        if window.borrowed_tokens:
+            with trio.move_on_after(GROUP_COMMIT_DELAY_S):
+                await self._window_drained.wait()
+        else:
+            self._window_drained.set()
+            self._window_drained = trio.Event()
+        return b"".join(parts)
+
+    async def _send_request(
+        self, holder: NodeId, request: InlinePartRequest, window: trio.CapacityLimiter
+    ) -> bytes:
+        sent_at = trio.current_time()
+        try:
+            response = await self._transport.request(
+                holder, request, InlinePartResponse, PART_TIMEOUT_S
+            )
+        except (NodeUnreachable, TimedOut):
+            # The reads that wait for this holder give up together, instead of each in turn.
+            self._windows.pop(holder, None)
+            raise
+        if trio.current_time() - sent_at > TARGET_DELAY_S:
+            window.total_tokens = max(window.total_tokens - 1, MIN_WINDOW_PARTS)
+        else:
+            window.total_tokens = min(window.total_tokens + 1, MAX_WINDOW_PARTS)
+        return response.data
+
+
+@dataclass(slots=True)
+class _Offer:
+    requester: NodeId
+    state: Literal["open", "accepted", "withdrawn"] = "open"
+
+
+class InlinePartServer:
+    """Offers blobs and serves their parts, within the upload limits."""
+
+    def __init__(
+        self,
+        env: Env,
+        metrics: Metrics,
+        reader: BlobReader,
+        limits: TransferLimits,
+        batcher: Batcher,
+    ) -> None:
+        self._env = env
+        self._metrics = metrics
+        self._reader = reader
+        self._batcher = batcher
+        self._limits = limits
+        self._offers = TTLCache[BlobId, _Offer](MAX_TABLE_ENTRIES, OFFER_TTL_S, trio.current_time)
+
+    def try_offer(self, reference: Reference, requester: NodeId) -> bool:
+        """Offer a blob to `requester` and return True, unless it should be downloaded."""
+        if reference.size <= MAX_INLINE_CONTENT_BYTES:
+            return False
+        upload = self._limits.upload
+        if upload.rate is not None:
+            backlog_s = upload.consume(0, trio.current_time())
+            if backlog_s + reference.size / upload.rate > MAX_THROTTLE_S:
+                return False
+        offer = self._offers.setdefault(reference.blob_id, _Offer(requester))
+        if offer.requester != requester and offer.state == "open":
+            # The swarm would take as many copies from us without this reader as with it.
+            offer.state = "withdrawn"
+        return offer.requester == requester and offer.state != "withdrawn"
+
+    async def handle_request(self, peer: Peer, request: InlinePartRequest) -> InlinePartResponse:
+        data = await self._batcher.submit("read parts", self._read_parts, request)
+        offer = self._offers.get(BlobId(request.blob_id))
+        if offer is not None and offer.requester == peer.node_id:
+            if offer.state == "withdrawn":
+                raise Busy("other nodes want the content too")
+            offer.state = "accepted"
+        if not data:
+            raise EntryNotFound("the content cannot be read on this node")
+        async with self._limits.upload_slot(peer.node_id):
+            await self._limits.throttle(self._limits.upload, len(data))
+        self._metrics.inline_sent_bytes.inc(len(data))
+        self._metrics.sent.add(len(data))
+        return InlinePartResponse(data=data)
+
+    async def _read_parts(self, requests: list[InlinePartRequest]) -> list[bytes]:
+        return await self._env.workers.run(lambda: list(map(self._read_part, requests)))
+
+    def _read_part(self, request: InlinePartRequest) -> bytes:
+        """Read a part, or nothing. If it is corrupt, the download that follows reports that."""
+        reader, blob_id = self._reader, BlobId(request.blob_id)
+        try:
+            with reader.catalog.protect(blob_id), closing(reader.open_complete(blob_id)) as file:
+                return file.read_at(request.offset, MAX_INLINE_CONTENT_BYTES)
+        except (GossipcacheError, OSError):
+            self._metrics.piece_read_errors.inc()
+            return b""

@@ -1,0 +1,150 @@
+"""Tests for content that is fetched inline, in several parts."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+import trio
+
+from gossipcache.model.config import TransferConfig
+from gossipcache.net.interface import Peer
+from gossipcache.node.fetch.inline_parts import MAX_WINDOW_PARTS, PART_TIMEOUT_S
+from gossipcache.protocol.messages.transfer import (
+    MAX_INLINE_BLOB_BYTES,
+    MAX_INLINE_CONTENT_BYTES,
+    InlinePartRequest,
+    InlinePartResponse,
+)
+from sim.cluster.client import SimNode
+from tests.node.harness import SimCluster, query, read_content, run_in_cluster
+
+pytestmark = pytest.mark.slow
+
+PHOTO_BYTES = 200_000
+Handler = Callable[[Peer, InlinePartRequest], Awaitable[InlinePartResponse]]
+
+
+async def import_photos(world: SimCluster, count: int) -> list[str]:
+    cids = [f"photo-{number}" for number in range(count)]
+    for cid in cids:
+        await world.import_content("n0", cid, PHOTO_BYTES)
+    return cids
+
+
+async def export_together(world: SimCluster, cids: list[str]) -> float:
+    """Export on `n1`, where the simulator checks the content, and return the duration."""
+    started_at = trio.current_time()
+    async with trio.open_nursery() as nursery:
+        for cid in cids:
+            nursery.start_soon(world.export, "n1", cid)
+    return trio.current_time() - started_at
+
+
+def count_sent_bytes(world: SimCluster) -> tuple[int, int]:
+    """Return how much `n0` has sent inline, and how much in pieces."""
+    metrics = world.node("n0").metrics
+    return metrics.value("inline_sent_bytes"), metrics.value("piece_sent_bytes")
+
+
+def get_handlers(world: SimCluster) -> dict[type, Handler]:
+    transport: Any = world.node("n0").services.transport
+    handlers: dict[type, Handler] = transport._transport._handlers.handlers
+    return handlers
+
+
+@pytest.mark.parametrize("size", [MAX_INLINE_CONTENT_BYTES + 1, MAX_INLINE_BLOB_BYTES])
+def test_export_fetches_parts_and_keeps_copy(size: int) -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "photo", size)
+        result = await world.export("n1", "photo")
+        assert [source.name for source in result.sources] == ["n0"]
+        await world.export("n1", "photo")
+        assert count_sent_bytes(world) == (size, 0)
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_concurrent_reads_of_one_file_fetch_it_once() -> None:
+    async def test(world: SimCluster) -> None:
+        cids = await import_photos(world, 1)
+        await export_together(world, 8 * cids)
+        assert count_sent_bytes(world) == (PHOTO_BYTES, 0)
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_metadata_fetches_no_part() -> None:
+    async def open_only(node: SimNode) -> None:
+        async with node.open_reader(query("photo-0"), prefetch=False, may_evict=False):
+            pass
+        async with node.open_reader(query("photo-1"), prefetch=False, is_probe=True):
+            pass
+
+    async def test(world: SimCluster) -> None:
+        await import_photos(world, 2)
+        await world.stat("n1", "photo-0")
+        await world.run_on_node("n1", open_only)
+        assert count_sent_bytes(world) == (0, 0)
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_corrupt_part_is_replaced_by_download() -> None:
+    async def corrupt(peer: Peer, request: InlinePartRequest) -> InlinePartResponse:
+        return InlinePartResponse(data=bytes(min(PHOTO_BYTES - request.offset, 2**16)))
+
+    async def test(world: SimCluster) -> None:
+        await import_photos(world, 1)
+        get_handlers(world)[InlinePartRequest] = corrupt
+        content = await read_content(world, "n1", "photo-0")
+        assert content == await read_content(world, "n0", "photo-0")
+        assert world.node("n1").metrics.value("inline_files_rejected") == 1
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_reads_give_up_together_when_holder_ignores_parts() -> None:
+    async def ignore(peer: Peer, request: InlinePartRequest) -> InlinePartResponse:
+        await trio.sleep_forever()
+
+    async def test(world: SimCluster) -> None:
+        cids = await import_photos(world, 20)
+        get_handlers(world)[InlinePartRequest] = ignore
+        assert await export_together(world, cids) < 2 * PART_TIMEOUT_S
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_burst_keeps_few_parts_in_flight() -> None:
+    async def test(world: SimCluster) -> None:
+        cids = await import_photos(world, 30)
+        honest, in_flight, counts = get_handlers(world)[InlinePartRequest], set(), []
+
+        async def count(peer: Peer, request: InlinePartRequest) -> InlinePartResponse:
+            in_flight.add(request)
+            counts.append(len(in_flight))
+            await trio.sleep(0.1)
+            in_flight.remove(request)
+            return await honest(peer, request)
+
+        get_handlers(world)[InlinePartRequest] = count
+        await export_together(world, cids)
+        assert max(counts) == MAX_WINDOW_PARTS
+
+    run_in_cluster(test, nodes=2)
+
+
+@pytest.mark.parametrize("limit", ["upload_rate", "download_rate"])
+@pytest.mark.parametrize("bytes_per_s", [10_000, 400_000])
+def test_rate_limit_applies_and_nothing_is_sent_twice(limit: str, bytes_per_s: int) -> None:
+    async def test(world: SimCluster) -> None:
+        cids = await import_photos(world, 5)
+        duration_s = await export_together(world, cids)
+        # The limiter starts with a burst, which is smaller than a photo.
+        assert duration_s > 4 * PHOTO_BYTES / bytes_per_s
+        assert sum(count_sent_bytes(world)) == 5 * PHOTO_BYTES
+
+    limits: dict[str, Any] = {limit: bytes_per_s}
+    run_in_cluster(test, nodes=2, transfer=TransferConfig(**limits))
