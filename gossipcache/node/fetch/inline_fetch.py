@@ -21,7 +21,7 @@ from gossipcache.errors import GossipcacheError
 from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.net.interface import Peer, RpcTransport
-from gossipcache.node.fetch.inline_parts import InlinePartClient, InlinePartServer
+from gossipcache.node.fetch.inline_parts import InlinePartClient, InlinePartServer, PartSource
 from gossipcache.node.members import Members
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.records import MAX_TASKS_PER_MESSAGE
@@ -90,14 +90,17 @@ class InlineFetcher:
         self.transport.register_handler(InlineContentRequest, self._handle_request)
         self.transport.register_handler(InlinePartRequest, self.part_server.handle_request)
 
-    async def fetch_parts(self, holder: NodeId, reference: Reference) -> InlineContent | None:
-        """Fetch a blob that `holder` has offered in parts. Return None if that fails."""
+    async def fetch_parts(self, source: PartSource, reference: Reference) -> InlineContent | None:
+        """Fetch a blob that was offered in parts. Return None if it has to be downloaded."""
+        zone, zone_of = self.membership.me.zone, self.membership.zone_of
+        if zone_of(source.holder) != zone and zone in map(zone_of, source.others):
+            return None
         try:
-            data = await self._part_client.fetch(holder, reference.blob_id, reference.size)
+            data = await self._part_client.fetch(source, reference.blob_id, reference.size)
         except GossipcacheError:
             return None
         entry = InlineContentEntry(reference.blob_id, data, ())
-        return self.verify_entry(reference.signed, holder, entry)
+        return self.verify_entry(reference.signed, source.holder, entry)
 
     async def fetch_from_node(
         self, node: NodeId, references: Sequence[Reference]
@@ -176,12 +179,15 @@ class InlineFetcher:
             metrics.inline_sent_bytes.inc(size)
             metrics.sent.add(size)
 
+        def try_offer(reference: Reference) -> bool:
+            return needs_parts(reference) and self.part_server.try_offer(reference, peer.node_id)
+
         def build_entry(key: bytes, reference: Reference | None) -> InlineContentEntry:
             if reference is not None and reference.blob_id in found:
                 return InlineContentEntry(reference.blob_id, found[reference.blob_id], ())
-            if reference is not None and self.part_server.try_offer(reference, peer.node_id):
-                return InlineContentEntry(reference.blob_id, None, ())
             holders = self.suggest_holders(TaskId(key), peer.node_id) if request.by_task else ()
+            if reference is not None and try_offer(reference):
+                return InlineContentEntry(reference.blob_id, None, holders)
             return InlineContentEntry(None, None, holders)
 
         return InlineContentResponse(contents=tuple(build_entry(*item) for item in page))
@@ -265,12 +271,15 @@ class InlineSearch:
         received = self._entries.get(task_id)
         return None if received is None else self._fetcher.verify_entry(signed, *received)
 
-    def find_offer(self, task_id: TaskId, blob_id: BlobId) -> NodeId | None:
-        """Return the node that has offered a task's blob in parts, if there is one."""
+    def find_offer(self, task_id: TaskId, blob_id: BlobId) -> PartSource | None:
+        """Return where a task's blob was offered in parts, if it was."""
         if task_id not in self._entries:
             return None
         node, entry = self._entries[task_id]
-        return node if entry.blob_id == blob_id and entry.data is None else None
+        if entry.blob_id != blob_id or entry.data is not None:
+            return None
+        holders = filter(self._fetcher.membership.is_alive, self._suggested.get(task_id, ()))
+        return PartSource(node, tuple(other for other in holders if other != node))
 
     def _plan_requests(self) -> dict[NodeId, list[TaskId]]:
         by_node: dict[NodeId, list[TaskId]] = {}
@@ -309,7 +318,7 @@ class InlineSearch:
                             await fetcher.throttle_download(len(entry.data))
                         self._entries[task_id] = node, entry
                         self._missing.pop(task_id, None)
-                    elif entry.holders:
+                    if entry.holders:
                         self._suggested[task_id] = tuple(map(NodeId, entry.holders))
                     del unanswered[task_id]
                     self._finish_request(task_id, node)

@@ -3,13 +3,15 @@
 Such a blob is a single piece, so a session with the scheduler would cost more than the transfer.
 But other messages wait behind the parts, and every reader takes a whole copy. A reader therefore
 keeps few parts in flight, and a holder leaves a blob that is in demand to the swarm.
+
+A slow link is no reason for a download, whose many connections would starve each other there.
 """
 
 from __future__ import annotations
 
 from contextlib import closing
 from dataclasses import dataclass
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import trio
 from cachetools import LRUCache, TTLCache
@@ -19,6 +21,7 @@ from gossipcache.model.ids import BlobId, NodeId
 from gossipcache.net.interface import Peer, RpcTransport
 from gossipcache.node.batcher import Batcher
 from gossipcache.protocol.messages.transfer import (
+    MAX_INLINE_BLOB_BYTES,
     MAX_INLINE_CONTENT_BYTES,
     InlinePartRequest,
     InlinePartResponse,
@@ -33,7 +36,8 @@ from gossipcache.transfer.store.rows import Reference
 MIN_WINDOW_PARTS, MAX_WINDOW_PARTS = 2, 16
 TARGET_DELAY_S = 0.25
 """A part that takes longer shrinks the window, and any other grows it, as in LEDBAT (RFC 6817)."""
-PART_TIMEOUT_S = 5.0
+PART_TIMEOUT_S = 10.0
+"""A part may share a slow uplink with those of many readers."""
 GROUP_COMMIT_DELAY_S = 0.05
 """How long a complete blob waits for others that are in flight."""
 OFFER_TTL_S = 1.0
@@ -41,6 +45,13 @@ OFFER_TTL_S = 1.0
 MAX_THROTTLE_S = 1.0
 """Behind a longer wait for `upload_rate`, a download is better, because it reports its wait."""
 MAX_TABLE_ENTRIES = 4096
+
+
+class PartSource(NamedTuple):
+    """A node that has offered a blob in parts, and some other holders of that blob."""
+
+    holder: NodeId
+    others: tuple[NodeId, ...]
 
 
 class InlinePartClient:
@@ -52,14 +63,23 @@ class InlinePartClient:
         self._windows = LRUCache[NodeId, trio.CapacityLimiter](MAX_TABLE_ENTRIES)
         self._window_drained = trio.Event()
 
-    async def fetch(self, holder: NodeId, blob_id: BlobId, size: int) -> bytes:
-        """Return the unverified content of a blob. Raises the error of the first failed part."""
+    async def fetch(self, source: PartSource, blob_id: BlobId, size: int) -> bytes:
+        """Return the unverified content of a blob.
+
+        Raises `Busy` if a download could be faster, or else the error of the first failed part.
+        """
+        holder, is_slow, has_started = source.holder, self._transport.round_trips.is_slow, False
         window = self._windows.setdefault(holder, trio.CapacityLimiter(MIN_WINDOW_PARTS))
 
         async def fetch_part(offset: int) -> bytes:
+            nonlocal has_started
             async with window:
                 if self._windows.get(holder) is not window:
                     raise NodeUnreachable("an earlier request for a part has failed")
+                # A transfer that has started goes on, or its first parts would be sent twice.
+                if not has_started and is_slow(holder) and not all(map(is_slow, source.others)):
+                    raise Busy("another holder may be faster")
+                has_started = True
                 part_bytes = min(size - offset, MAX_INLINE_CONTENT_BYTES)
                 await self._limits.throttle(self._limits.download, part_bytes)
                 request = InlinePartRequest(blob_id=blob_id, offset=offset)
@@ -121,8 +141,6 @@ class InlinePartServer:
 
     def try_offer(self, reference: Reference, requester: NodeId) -> bool:
         """Offer a blob to `requester` and return True, unless it should be downloaded."""
-        if reference.size <= MAX_INLINE_CONTENT_BYTES:
-            return False
         upload = self._limits.upload
         if upload.rate is not None:
             backlog_s = upload.consume(0, trio.current_time())
@@ -157,6 +175,8 @@ class InlinePartServer:
         reader, blob_id = self._reader, BlobId(request.blob_id)
         try:
             with reader.catalog.protect(blob_id), closing(reader.open_complete(blob_id)) as file:
+                if file.size() > MAX_INLINE_BLOB_BYTES:
+                    return b""
                 return file.read_at(request.offset, MAX_INLINE_CONTENT_BYTES)
         except (GossipcacheError, OSError):
             self._metrics.piece_read_errors.inc()

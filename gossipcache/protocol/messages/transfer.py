@@ -204,7 +204,8 @@ class InlineContentEntry(CompactRecord, frozen=True):
     """A complete blob, which the receiver verifies against the root in its manifest.
 
     A `blob_id` without `data` offers a blob in parts. Both are None if the responder does not serve
-    the blob inline. A replica that was asked by task id then suggests some complete `holders`.
+    the blob inline. Without `data`, a replica that was asked by task id suggests some complete
+    `holders`.
     """
 
     blob_id: Digest | None

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
 import trio
 
+from gossipcache.errors import TimedOut
 from gossipcache.model.config import TransferConfig
 from gossipcache.net.interface import Peer
 from gossipcache.node.fetch.inline_parts import MAX_WINDOW_PARTS, PART_TIMEOUT_S
@@ -52,6 +54,16 @@ def get_handlers(world: SimCluster) -> dict[type, Handler]:
     transport: Any = world.node("n0").services.transport
     handlers: dict[type, Handler] = transport._transport._handlers.handlers
     return handlers
+
+
+def delay_parts(world: SimCluster, delay_s: float) -> None:
+    honest = get_handlers(world)[InlinePartRequest]
+
+    async def delay(peer: Peer, request: InlinePartRequest) -> InlinePartResponse:
+        await trio.sleep(delay_s)
+        return await honest(peer, request)
+
+    get_handlers(world)[InlinePartRequest] = delay
 
 
 @pytest.mark.parametrize("size", [MAX_INLINE_CONTENT_BYTES + 1, MAX_INLINE_BLOB_BYTES])
@@ -106,13 +118,48 @@ def test_corrupt_part_is_replaced_by_download() -> None:
 
 
 def test_reads_give_up_together_when_holder_ignores_parts() -> None:
-    async def ignore(peer: Peer, request: InlinePartRequest) -> InlinePartResponse:
-        await trio.sleep_forever()
-
     async def test(world: SimCluster) -> None:
         cids = await import_photos(world, 20)
-        get_handlers(world)[InlinePartRequest] = ignore
+        delay_parts(world, math.inf)
         assert await export_together(world, cids) < 2 * PART_TIMEOUT_S
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_reads_leave_slow_holder_when_another_has_content() -> None:
+    async def test(world: SimCluster) -> None:
+        cids = await import_photos(world, 20)
+        for cid in cids:
+            await world.export("n2", cid)
+        await trio.sleep(2.0)
+        delay_parts(world, 2.0)
+        await export_together(world, cids)
+        assert world.node("n2").metrics.value("piece_sent_bytes") > 0
+
+    run_in_cluster(test, nodes=3)
+
+
+def test_timeout_names_holder_of_parts() -> None:
+    async def test(world: SimCluster) -> None:
+        await import_photos(world, 1)
+        delay_parts(world, 5.0)
+        with pytest.raises(TimedOut, match="n0"):
+            await world.export("n1", "photo-0", timeout_s=3.0)
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_part_does_not_cross_zones_when_our_zone_has_content() -> None:
+    async def test(world: SimCluster) -> None:
+        cids = await import_photos(world, 10)
+        for _ in range(2):
+            await world.start(world.add_machine(zone="far").name)
+        await world.wait_converged(4)
+        for reader in ("n2", "n3"):
+            for cid in cids:
+                await world.export(reader, cid)
+            await trio.sleep(2.0)
+        assert sum(count_sent_bytes(world)) == len(cids) * PHOTO_BYTES
 
     run_in_cluster(test, nodes=2)
 
