@@ -26,7 +26,7 @@ MAX_SOURCE_SHARE = 0.75
 async def photo_burst(ctx: ScenarioContext) -> None:
     """Read many photos at once at 2 Mbit/s; other calls go on, and nothing is sent twice."""
     cluster = ctx.cluster
-    await cluster.start_cluster(ctx.nodes)
+    await cluster.start_cluster(ctx.nodes, transfer=TransferConfig())
     cids = [f"photo-{number}" for number in range(BURST_COUNT)]
     for cid in cids:
         await cluster.import_content(HOLDER, cid, PHOTO_BYTES)

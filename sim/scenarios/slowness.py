@@ -15,7 +15,7 @@ from sim.harness.scenario import ScenarioContext, scenario
 from sim.network.impairment import Impairment
 
 LAPTOP, SERVER = "n1", "n0"
-SMALL_BYTES, FILE_BYTES = 4000, 270_000
+SMALL_BYTES, FILE_BYTES = 4000, 70_000
 """Content of the first size is fetched inline, and of the second by a download."""
 ROUND_TRIP_S = 2.0
 ONSET_S = 20.0
@@ -23,7 +23,7 @@ ONSET_S = 20.0
 BURST_CALLS = 150
 MAX_RUNNING_DOWNLOADS = 64
 """The window of requests, and as many again that have lost their places."""
-UPLINK_BYTES_PER_S = 2_000_000
+UPLINK_BYTES_PER_S = 500_000
 
 
 @scenario("request-burst", nodes=3)

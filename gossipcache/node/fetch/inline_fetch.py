@@ -60,13 +60,17 @@ class InlineContent:
     source: NodeId
 
 
-def is_inline_size(reference: Reference, limit_bytes: int = MAX_INLINE_CONTENT_BYTES) -> bool:
-    return reference.size <= limit_bytes and reference.signed.manifest.kind != "tree"
+def is_inline_size(reference: Reference) -> bool:
+    return reference.size <= MAX_INLINE_CONTENT_BYTES and reference.signed.manifest.kind != "tree"
 
 
 def needs_parts(reference: Reference) -> bool:
     """Return whether a blob is fetched inline, but does not fit in one response."""
-    return is_inline_size(reference, MAX_INLINE_BLOB_BYTES) and not is_inline_size(reference)
+    manifest = reference.signed.manifest
+    # A download can share several pieces between its parents, or apply a patch.
+    if manifest.kind == "tree" or manifest.size > manifest.piece_size or manifest.patches:
+        return False
+    return MAX_INLINE_CONTENT_BYTES < manifest.size <= MAX_INLINE_BLOB_BYTES
 
 
 @dataclass

@@ -25,6 +25,8 @@ from tests.node.harness import SimCluster, query, read_content, run_in_cluster
 pytestmark = pytest.mark.slow
 
 PHOTO_BYTES = 200_000
+DEFAULT_PIECES = TransferConfig()
+"""With the small pieces of other tests, a photo would be downloaded."""
 Handler = Callable[[Peer, InlinePartRequest], Awaitable[InlinePartResponse]]
 
 
@@ -75,7 +77,7 @@ def test_export_fetches_parts_and_keeps_copy(size: int) -> None:
         await world.export("n1", "photo")
         assert count_sent_bytes(world) == (size, 0)
 
-    run_in_cluster(test, nodes=2)
+    run_in_cluster(test, nodes=2, transfer=DEFAULT_PIECES)
 
 
 def test_concurrent_reads_of_one_file_fetch_it_once() -> None:
@@ -84,7 +86,7 @@ def test_concurrent_reads_of_one_file_fetch_it_once() -> None:
         await export_together(world, 8 * cids)
         assert count_sent_bytes(world) == (PHOTO_BYTES, 0)
 
-    run_in_cluster(test, nodes=2)
+    run_in_cluster(test, nodes=2, transfer=DEFAULT_PIECES)
 
 
 def test_metadata_fetches_no_part() -> None:
@@ -100,7 +102,7 @@ def test_metadata_fetches_no_part() -> None:
         await world.run_on_node("n1", open_only)
         assert count_sent_bytes(world) == (0, 0)
 
-    run_in_cluster(test, nodes=2)
+    run_in_cluster(test, nodes=2, transfer=DEFAULT_PIECES)
 
 
 def test_corrupt_part_is_replaced_by_download() -> None:
@@ -114,7 +116,7 @@ def test_corrupt_part_is_replaced_by_download() -> None:
         assert content == await read_content(world, "n0", "photo-0")
         assert world.node("n1").metrics.value("inline_files_rejected") == 1
 
-    run_in_cluster(test, nodes=2)
+    run_in_cluster(test, nodes=2, transfer=DEFAULT_PIECES)
 
 
 def test_reads_give_up_together_when_holder_ignores_parts() -> None:
@@ -123,7 +125,7 @@ def test_reads_give_up_together_when_holder_ignores_parts() -> None:
         delay_parts(world, math.inf)
         assert await export_together(world, cids) < 2 * PART_TIMEOUT_S
 
-    run_in_cluster(test, nodes=2)
+    run_in_cluster(test, nodes=2, transfer=DEFAULT_PIECES)
 
 
 def test_reads_leave_slow_holder_when_another_has_content() -> None:
@@ -136,7 +138,7 @@ def test_reads_leave_slow_holder_when_another_has_content() -> None:
         await export_together(world, cids)
         assert world.node("n2").metrics.value("piece_sent_bytes") > 0
 
-    run_in_cluster(test, nodes=3)
+    run_in_cluster(test, nodes=3, transfer=DEFAULT_PIECES)
 
 
 def test_timeout_names_holder_of_parts() -> None:
@@ -146,7 +148,7 @@ def test_timeout_names_holder_of_parts() -> None:
         with pytest.raises(TimedOut, match="n0"):
             await world.export("n1", "photo-0", timeout_s=3.0)
 
-    run_in_cluster(test, nodes=2)
+    run_in_cluster(test, nodes=2, transfer=DEFAULT_PIECES)
 
 
 def test_part_does_not_cross_zones_when_our_zone_has_content() -> None:
@@ -161,7 +163,7 @@ def test_part_does_not_cross_zones_when_our_zone_has_content() -> None:
             await trio.sleep(2.0)
         assert sum(count_sent_bytes(world)) == len(cids) * PHOTO_BYTES
 
-    run_in_cluster(test, nodes=2)
+    run_in_cluster(test, nodes=2, transfer=DEFAULT_PIECES)
 
 
 def test_burst_keeps_few_parts_in_flight() -> None:
@@ -180,7 +182,7 @@ def test_burst_keeps_few_parts_in_flight() -> None:
         await export_together(world, cids)
         assert max(counts) == MAX_WINDOW_PARTS
 
-    run_in_cluster(test, nodes=2)
+    run_in_cluster(test, nodes=2, transfer=DEFAULT_PIECES)
 
 
 @pytest.mark.parametrize("limit", ["upload_rate", "download_rate"])

@@ -20,6 +20,7 @@ NODE_COUNT_OVERRIDES = {
     # These need more nodes to exercise the behavior under test.
     "consul-5928-gossip-storm": 16, "foca-25-refutation-flood": 16,
     "ringpop-143-perpetual-full-sync": 16, "broadcast-zone-dies": 18, "readers-idle": 14,
+    "photo-crowd": 17,
 }  # fmt: skip
 
 BROADCAST_SCENARIOS = {
