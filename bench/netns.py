@@ -25,6 +25,8 @@ from typing import Literal, NamedTuple
 
 GOSSIPCACHE_COMMAND = (sys.executable, "-P", "-m", "gossipcache")
 COMMAND_TIMEOUT_S = 60.0
+QUEUE_S = 0.1
+"""How long a packet may wait for a shaped link before it is dropped."""
 _ROUTER_V4 = "10.77.0.254"
 _ROUTER_V6 = "fd77::fe"
 _BURST_BYTES = 256 * 1024
@@ -272,9 +274,17 @@ class Network:
         self._run_on_router("ip", "route", "replace", *route)
         self._run_on_router("ip", "rule", "add", "iif", "lo", "ipproto", "icmp", "blackhole")
 
-    def limit_bandwidth(self, machine: Machine, bytes_per_s: int) -> None:
+    def limit_bandwidth(
+        self,
+        machine: Machine,
+        bytes_per_s: int,
+        *,
+        burst_bytes: int = _BURST_BYTES,
+        queue_s: float = QUEUE_S,
+    ) -> None:
         """Limit a machine's bandwidth to `bytes_per_s` in each direction."""
-        bucket = f"root tbf rate {8 * bytes_per_s}bit burst {_BURST_BYTES}b latency 100ms".split()
+        limits = f"rate {8 * bytes_per_s}bit burst {burst_bytes}b latency {1000 * queue_s:.0f}ms"
+        bucket = ["root", "tbf", *limits.split()]
         machine.run("tc", "qdisc", "replace", "dev", "eth0", *bucket)
         self._run_on_router("tc", "qdisc", "replace", "dev", machine.name, *bucket)
 

@@ -142,7 +142,7 @@ def measure_one_to_eight(job: BenchmarkParams) -> Report:
         # The links set the pace, so a round of warming up would change nothing.
         samples = run_interleaved(contenders, job.runs, job.log, warm_up=False)
     rate = round(CHAIN_LINK_BYTES_PER_S * TCP_PAYLOAD_FRACTION)
-    bound_s = _compute_min_broadcast_s(1 + CHAIN_RECEIVERS, job.size_bytes, rate)
+    bound_s = compute_min_broadcast_s(1 + CHAIN_RECEIVERS, job.size_bytes, rate)
     chain_ratio = 1 / compute_speedup(samples, ours, CHAIN_LABEL)
     figures = [
         *(Figure(name, median(run.seconds for run in runs), "s") for name, runs in samples.items()),
@@ -176,7 +176,7 @@ def measure_one_to_twenty(job: BenchmarkParams) -> Report:
 
         samples = run_interleaved({LINKED_EXPORT_LABEL: run}, job.runs, job.log)
     rate = round(BROADCAST_LINK_BYTES_PER_S * TCP_PAYLOAD_FRACTION)
-    bound_s = _compute_min_broadcast_s(1 + BROADCAST_RECEIVERS, job.size_bytes, rate)
+    bound_s = compute_min_broadcast_s(1 + BROADCAST_RECEIVERS, job.size_bytes, rate)
     last_s = median(sample.seconds for sample in samples[LINKED_EXPORT_LABEL])
     figures = [
         Figure("completion time", last_s, "s"),
@@ -196,7 +196,7 @@ def _build_speedup_figure(
     )
 
 
-def _compute_min_broadcast_s(nodes: int, size_bytes: int, rate_bytes_s: float) -> float:
+def compute_min_broadcast_s(nodes: int, size_bytes: int, rate_bytes_s: float) -> float:
     """Return the lower bound on a broadcast's duration, from Mundinger, Weber and Weiss (2008).
 
     It assumes that each node uploads one piece while it downloads another.
