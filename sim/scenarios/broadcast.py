@@ -54,6 +54,12 @@ SHARD_PIECE_BYTES = 32 * 1024
 """Large enough that a shard is not sent inline."""
 SHARD_LINK = replace(FAST_ETHERNET_LINK, piece_weight=LEAF_BYTES // SHARD_PIECE_BYTES)
 MAX_SHARD_COPIES = 1.1
+FLEET_PIECES, FLEET_PIECE_BYTES = 64, 16 * 1024
+FLEET_SCHEDULER_COUNT = 5
+FLEET_LINK = LinkProfile(
+    host_bytes_per_s=25e6 * 1448 / 1514, piece_weight=LEAF_BYTES // FLEET_PIECE_BYTES
+)
+"""What the Ethernet, IP and TCP headers leave of 200 Mbit/s."""
 JOIN_INTERVAL_S = 0.02
 OWNER_STALL_S = 0.7
 """Long enough for the first children to fail over, and too short for a suspicion."""
@@ -242,6 +248,35 @@ async def broadcast_small_shards(ctx: ScenarioContext) -> None:
     ratio = (cluster.clock.now - started_at) / bound_s
     cluster.metrics |= {"seed copies": round(copies, 3), "ratio": round(ratio, 3)}
     if copies > MAX_SHARD_COPIES:
+        cluster.report_violation(f"the seed uploaded {copies:.3f} copies")
+
+
+@scenario("broadcast-fleet", nodes=50, light=True, profile=FLEET_LINK)
+async def broadcast_to_fleet(ctx: ScenarioContext) -> None:
+    """Broadcast 64 MiB over 200 Mbit/s links, as `python -m bench fleet` does with real nodes."""
+    cluster, size = ctx.cluster, FLEET_PIECES * FLEET_PIECE_BYTES
+    await cluster.add_converged_nodes(
+        ctx.nodes,
+        schedulers=min(FLEET_SCHEDULER_COUNT, ctx.nodes),
+        transfer=TransferConfig(leaf_size_bytes=FLEET_PIECE_BYTES),
+    )
+    await trio.sleep(WARMUP_S)
+    await cluster.import_content(SEED_NODE, CID, size)
+    await trio.sleep(WARMUP_S)
+    started_at = cluster.clock.now
+
+    async def export(name: str) -> None:
+        await cluster.export(name, CID, timeout_s=EXPORT_TIMEOUT_S, link=True)
+
+    async with trio.open_nursery() as nursery:
+        for number in range(1, ctx.nodes):
+            nursery.start_soon(export, f"n{number}")
+    rounds = FLEET_PIECES + math.ceil(math.log2(ctx.nodes)) - 1
+    bound_s = rounds * LEAF_BYTES / FLEET_LINK.host_bytes_per_s
+    ratio = (cluster.clock.now - started_at) / bound_s
+    copies = cluster.node(SEED_NODE).metrics.value("piece_sent_bytes") / size
+    cluster.metrics |= {"seed copies": round(copies, 3), "ratio": round(ratio, 3)}
+    if copies > LARGE_CLUSTER_GOAL.copies:
         cluster.report_violation(f"the seed uploaded {copies:.3f} copies")
 
 
