@@ -14,13 +14,14 @@ from pathlib import Path
 import click
 
 import gossipcache
-from bench import compression, delta, directories, everyday, readers, sizes, ssh, wan
+from bench import compression, delta, directories, everyday, fleet, readers, sizes, ssh, wan
 from bench.burst import measure_burst
 from bench.compression import measure_compression
 from bench.delta import MAX_RUNS, measure_delta
 from bench.delta_data import DATA_LAYOUT
 from bench.directories import measure_directories
 from bench.everyday import measure_everyday
+from bench.fleet import measure_fleet
 from bench.gil import measure_gil
 from bench.large_store import measure_large_store
 from bench.measure import MIB
@@ -48,6 +49,7 @@ BENCHMARKS: dict[str, Callable[[BenchmarkParams], Report]] = {
     "one-to-four": measure_one_to_four,
     "one-to-eight": measure_one_to_eight,
     "one-to-twenty": measure_one_to_twenty,
+    "fleet": measure_fleet,
     "sizes": measure_sizes,
     "readers": measure_readers,
     "stat": measure_latency,
@@ -67,6 +69,7 @@ NEEDS_NAMESPACES = {
     "one-to-four",
     "one-to-eight",
     "one-to-twenty",
+    "fleet",
     "sizes",
     "readers",
     "wan",
@@ -79,12 +82,14 @@ PARTS = {
     "directories": directories.PARTS,
     "delta": delta.PARTS,
     "compression": compression.PARTS,
+    "fleet": tuple(fleet.PARTS),
     "readers": readers.PARTS,
     "sizes": sizes.PARTS,
     "wan": wan.PARTS,
 }
 DEFAULT_SIZES_MIB = {
     "one-to-twenty": 256,
+    "fleet": 64,
     "gil": 8192,
     "delta": 96,
     "compression": 256,
@@ -107,8 +112,8 @@ paths, and optional pairs are generated if they are missing.
     "--size-mib",
     type=int,
     help="File size, with which all inputs of ssh, everyday and directories scale.  "
-    "[default: 1024; 96 for delta; 128 for readers and wan; 256 for compression and one-to-twenty; "
-    "8192 for gil]",
+    "[default: 1024; 64 for fleet; 96 for delta; 128 for readers and wan; "
+    "256 for compression and one-to-twenty; 8192 for gil]",
 )
 @click.option("--tasks", default=100_000, show_default=True, help="Tasks for large-store.")
 @click.option(
