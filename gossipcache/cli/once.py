@@ -57,7 +57,7 @@ def once_command(
     ttl_s: float | None,
     copies: int | None,
     times: bool,
-    timeout_s: float | None,
+    timeout_s: float | None,  # It has already set the deadline of `options`.
     command: tuple[str, ...],
 ) -> None:
     """Download a file, or create it once for the whole cluster.
@@ -74,9 +74,7 @@ def once_command(
     if not target:
         raise click.UsageError("invalid output path: ''")
     check_output_path(options, cid, target, command=command)
-    request = build_export_request(
-        TaskQuery(cid, tag), target, overwrite=overwrite, timeout_s=timeout_s
-    )
+    request = build_export_request(TaskQuery(cid, tag), target, overwrite=overwrite)
     path = str(request.path)
     is_stream = path == "-" or not is_regular_destination(path)
     if not is_stream:

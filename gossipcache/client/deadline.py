@@ -16,7 +16,11 @@ QUEUED_GRACE_S = 0.5
 
 
 class Deadline:
-    """The time `timeout_s` from now. None means never, and 0 or less means now, as in Trio."""
+    """The time `timeout_s` from now. None means never, and 0 or less means now, as in Trio.
+
+    Attributes:
+        is_paused: Whether there is a limit, but `pause` has lifted it.
+    """
 
     def __init__(self, timeout_s: float | None = None) -> None:
         if timeout_s is None:
@@ -25,6 +29,7 @@ class Deadline:
             raise UsageError("invalid timeout_s: nan", "pass a number of seconds, or None")
         # The node takes no longer timeouts. `float` also converts the scalars of NumPy.
         self._timeout_s = math.inf if timeout_s > MAX_TIMEOUT_S else float(timeout_s)
+        self.is_paused = False
         self.restart()
 
     def restart(self) -> None:
@@ -55,10 +60,14 @@ class Deadline:
 
     @contextmanager
     def pause(self) -> Iterator[None]:
-        """Do not count the time that the block takes."""
-        elapsed_s = self.elapsed_s
-        yield
-        self._started_at = time.monotonic() - elapsed_s
+        """Do not count the time that the block takes. A node that hangs still ends a wait."""
+        timeout_s, elapsed_s = self._timeout_s, self.elapsed_s
+        self._timeout_s, self.is_paused = math.inf, timeout_s < math.inf
+        try:
+            yield
+        finally:
+            self._timeout_s, self.is_paused = timeout_s, False
+            self._started_at = time.monotonic() - elapsed_s
 
 
 class ResponseDeadline:
@@ -71,6 +80,7 @@ class ResponseDeadline:
 
     Attributes:
         was_queued: Whether the node has said that the request has to wait its turn.
+        ends_on_hang: Whether the wait has no limit only for as long as the node works.
     """
 
     def __init__(self, call: Deadline, limit_s: float | None = None, grace_s: float = 0.0) -> None:
@@ -79,6 +89,7 @@ class ResponseDeadline:
         self._grace_s = grace_s
         self._limit = Deadline(limit_s)
         self.was_queued = False
+        self.ends_on_hang = call.is_paused
 
     @property
     def remaining_s(self) -> float:

@@ -365,7 +365,7 @@ class _SocketStream(io.RawIOBase):
     def limit_waits(self, deadline: ResponseDeadline) -> None:
         self.deadline = deadline
         # A blocking socket sends a large buffer in one system call, without the interpreter's lock.
-        self._socket.setblocking(deadline.remaining_s == math.inf)
+        self._socket.setblocking(deadline.remaining_s == math.inf and not deadline.ends_on_hang)
 
     def readable(self) -> bool:
         return True
@@ -420,9 +420,11 @@ class _SocketStream(io.RawIOBase):
             remaining_s = deadline.remaining_s
             if remaining_s <= 0 and (deadline.was_queued or self._has_unread_notice()):
                 raise make_queue_timeout_error()
-            if remaining_s <= 0:
+            is_checked = remaining_s > MIN_CHECKED_WAIT_S and not has_warned
+            is_hung = is_checked and _is_node_hung(self._home)
+            if remaining_s <= 0 or (is_hung and deadline.ends_on_hang):
                 raise TimedOut("timed out waiting for the node to respond", HUNG_NODE_HINT)
-            if remaining_s > MIN_CHECKED_WAIT_S and not has_warned and _is_node_hung(self._home):
+            if is_hung:
                 _warn_about_hang(self._home)
                 has_warned = True
             if deadline.was_queued and self._home.path in _hung_homes:

@@ -6,17 +6,18 @@ import os
 import signal
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from threading import Timer, get_ident
 from typing import Any
 
 import pytest
+import trio
 
 from gossipcache import Cache, Progress, send
 from gossipcache.cli.app import main
-from gossipcache.client import api
-from gossipcache.client.deadline import Deadline
+from gossipcache.client import api, http, once
 from gossipcache.client.export.command import build_export_request
 from gossipcache.client.export.turns import take_turn
 from gossipcache.client.http import HUNG_NODE_HINT
@@ -24,10 +25,13 @@ from gossipcache.daemon import listeners
 from gossipcache.errors import TimedOut, UsageError
 from gossipcache.home.directory import Home
 from gossipcache.home.file_lock import FileLock
-from gossipcache.model.results import ImportResult
+from gossipcache.model.results import ImportResult, ProgressCallback
+from gossipcache.node.node import Node
 from gossipcache.requests import ImportRequest, TaskQuery
+from gossipcache.testing import cluster
 from tests.e2e.cluster import LIMIT_S, BackgroundCall, create_cluster
 from tests.embedded import EmbeddedDaemon
+from tests.promises.test_library import freeze
 
 MIB = 2**20
 
@@ -42,23 +46,71 @@ def test_get_times_out_when_another_caller_writes_checkout(
             cache.get("x", timeout_s=0.2)
 
 
-def test_get_or_create_keeps_its_result_when_the_import_times_out(
+@pytest.mark.slow
+def test_get_or_create_publishes_result_when_import_outlasts_timeout(
+    cache: Cache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    timeout_s, import_file = 2.0, Node.import_file
+
+    async def import_slowly(*arguments: Any, **options: Any) -> ImportResult:
+        await trio.sleep(timeout_s + 0.2)
+        return await import_file(*arguments, **options)
+
+    monkeypatch.setattr(api, "RESPONSE_GRACE_S", 0.1)
+    monkeypatch.setattr(Node, "import_file", import_slowly)
+    checkout = cache.get_or_create("x", lambda path: path.write_text("costly"), timeout_s=timeout_s)
+    assert checkout == cache.get("x")
+    assert checkout.read_text() == "costly"
+
+
+def test_get_or_create_keeps_its_result_when_import_stands_still(
     cache: Cache, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    import_path = api.ControlClient.import_path
-
-    def import_late(client: api.ControlClient, *arguments: Any) -> ImportResult:
-        client.deadline = Deadline(0)
-        return import_path(client, *arguments)
+    async def stand_still(*_arguments: Any, progress: ProgressCallback) -> None:
+        while True:
+            progress(Progress("import", 1, 2))
+            await trio.sleep(0.05)
 
     cache.delete(cache.import_bytes(b"outdated", "x").name)
     cache.import_bytes(b"", "other")
-    monkeypatch.setattr(api.ControlClient, "import_path", import_late)
+    monkeypatch.setattr(once, "MAX_STALL_S", 0.2)
+    monkeypatch.setattr(Node, "import_file", stand_still)
     checkout = cache.get_or_create("x", lambda path: path.write_text("costly"), timeout_s=LIMIT_S)
     cache.get("other")  # This prunes the checkouts of deleted names.
     assert checkout.read_text() == "costly"
     assert "private" in caplog.text
     assert not cache.exists("x")
+
+
+@pytest.mark.slow
+def test_get_or_create_ends_when_node_freezes_before_import(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def create(path: Path) -> None:
+        path.mkdir()
+        (path / "file").write_bytes(os.urandom(8 * MIB))
+        frozen.enter_context(freeze(node))
+
+    monkeypatch.setattr(http, "HEALTH_CHECK_INTERVAL_S", 0.5)
+    with cluster(1) as (node,), ExitStack() as frozen:
+        checkout = node.get_or_create("x", create, timeout_s=3.0)
+        assert (checkout / "file").stat().st_size == 8 * MIB
+    assert "private" in caplog.text
+
+
+@pytest.mark.slow
+def test_export_does_not_blame_node_when_pipe_stalls(cache: Cache, tmp_path: Path) -> None:
+    def read_late() -> None:
+        with open(tmp_path / "pipe", "rb") as pipe:
+            time.sleep(4.0)
+            pipe.read()
+
+    cache.import_bytes(os.urandom(32 * MIB), "x")
+    os.mkfifo(tmp_path / "pipe")
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(read_late)
+        with pytest.raises(TimedOut, match="output"):
+            cache.export("x", tmp_path / "pipe", overwrite=True, timeout_s=2.0)
 
 
 def test_call_times_out_when_another_process_starts_node(tmp_path: Path) -> None:

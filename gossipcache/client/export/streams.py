@@ -10,8 +10,10 @@ from typing import TYPE_CHECKING, BinaryIO
 
 from gossipcache.client.api import (
     COPY_BUFFER_BYTES,
+    ContentStream,
     ControlClient,
 )
+from gossipcache.client.deadline import Deadline
 from gossipcache.client.export.destination import is_stream, resolve_fd_path
 from gossipcache.client.export.fetching import (
     FetchedContent,
@@ -21,8 +23,10 @@ from gossipcache.client.export.fetching import (
 )
 from gossipcache.errors import (
     Conflict,
+    NodeUnreachable,
     NoSpace,
     ScratchFileRequired,
+    TimedOut,
     UsageError,
 )
 from gossipcache.model.results import (
@@ -113,11 +117,24 @@ def _write_content(
             pass  # The node streams only what it can store, so we buffer the content instead.
         else:
             with stream:
-                file.writelines(stream)
-                return stream.finish()
+                return _copy_stream(stream, file, client.deadline)
     with _open_verified_content(client, request, on_progress) as content:
         file.writelines(_iter_content(content.file, content.result))
     return content.result
+
+
+def _copy_stream(stream: ContentStream, file: BinaryIO, deadline: Deadline) -> ContentResult:
+    has_expired_in_write = False
+    try:
+        for part in stream:
+            had_time = deadline.remaining_s > 0
+            file.write(part)
+            has_expired_in_write |= had_time and deadline.remaining_s <= 0
+        return stream.finish()
+    except (NodeUnreachable, TimedOut):
+        if has_expired_in_write:  # The node gave up while we could not read from it.
+            deadline.check("write the output, which is read too slowly")
+        raise
 
 
 @contextmanager
