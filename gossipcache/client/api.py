@@ -62,6 +62,7 @@ from gossipcache.model.results import (
 from gossipcache.model.warnings import OFFLINE_CAUSE
 from gossipcache.requests import (
     MAX_SMALL_IMPORT_BYTES,
+    MAX_TIMEOUT_S,
     ClaimRequest,
     ContentRequest,
     FetchRequest,
@@ -459,6 +460,8 @@ class ControlClient:
             remaining_s = self.deadline.delegate(_SEND_ACTION)
             if remaining_s is not None:  # In a request, 0 means unlimited.
                 parameters["timeout_s"] = min(remaining_s, request.timeout_s or math.inf)
+            elif (request.timeout_s or 0) > MAX_TIMEOUT_S:
+                parameters["timeout_s"] = 0
             options["timeout_s"] = options.get("timeout_s") or request.timeout_s
             options["grace_s"] = RESPONSE_GRACE_S
         if "{name}" in path:
