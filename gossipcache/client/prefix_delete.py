@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 from gossipcache.client.api import ControlClient
+from gossipcache.client.batches import run_remaining
 from gossipcache.client.checkout_cache import CheckoutCache
 from gossipcache.errors import (
     Conflict,
@@ -16,7 +17,13 @@ from gossipcache.errors import (
     from_code,
 )
 from gossipcache.model.results import ClusterEntry, ClusterTasks, PrefixDeleteResult
-from gossipcache.requests import DeleteRequest, ResolveRequest, TaskQuery
+from gossipcache.requests import (
+    MAX_BATCH_ENTRIES,
+    ConfirmDeletionRequest,
+    DeleteRequest,
+    ResolveRequest,
+    TaskQuery,
+)
 
 
 def require_complete(listing: ClusterTasks, prefix: str) -> tuple[ClusterEntry, ...]:
@@ -47,36 +54,44 @@ def plan_deletion(client: ControlClient, prefix: str, keep_last: int) -> PrefixD
 def run_deletion(
     client: ControlClient, plan: PrefixDeleteResult, checkouts: CheckoutCache, timeout_s: float
 ) -> tuple[PrefixDeleteResult, GossipcacheError | None]:
-    """Carry out `plan`, continuing after failures, and return the result and their summary."""
-    deleted, kept = list[ClusterEntry](), list(plan.kept)
-    errors: dict[tuple[str, str], GossipcacheError] = {}
-    pending: set[str] = set()
-    for task in plan.deleted:
-        query = TaskQuery(task.name, task.tag)
+    """Carry out `plan`, continuing after failures, and return the result and their summary.
+
+    The holders confirm only at the end, because one that is asleep could use up the deadline.
+    """
+
+    def delete(task: ClusterEntry) -> list[str]:
+        """Delete a task, and return the nodes that have yet to drop their copies."""
+        query, others = TaskQuery(task.name, task.tag), []
         # A condition needs a quorum. Without one, we can only look again just before we delete.
         version = None if plan.degraded else task.version
-        request = DeleteRequest(query, timeout_s=timeout_s, record_version=version)
-        try:
-            with suppress(EntryNotFound):  # Another client, such as another rank, was faster.
-                if plan.degraded and client.send(ResolveRequest(query)).digest != task.digest:
-                    kept.append(task)
-                    continue
-                outcome = client.send(request)
-                if outcome.record_copies:  # No other node applies a provisional deletion.
-                    pending.update(copy.node for copy in outcome.copies if not copy.dropped)
-        except Conflict:  # It was written to after we listed it.
+        request = DeleteRequest(query, timeout_s=timeout_s, record_version=version, no_wait=True)
+        with suppress(EntryNotFound):  # Another client, such as another rank, was faster.
+            if plan.degraded and client.send(ResolveRequest(query)).digest != task.digest:
+                raise Conflict(f"cannot delete {task.name!r}: it was replaced")
+            outcome = client.send(request)
+            if outcome.record_copies:  # No other node applies a provisional deletion.
+                others = [copy.node for copy in outcome.copies if not copy.dropped]
+        checkouts.remove_task(query)
+        return others
+
+    deleted, kept = list[ClusterEntry](), list(plan.kept)
+    errors: dict[tuple[str, str], GossipcacheError] = {}
+    holders: set[str] = set()
+    outcomes = run_remaining(client, plan.deleted, {}, delete)
+    for task, outcome in zip(plan.deleted, outcomes, strict=True):
+        if isinstance(outcome, Conflict):  # It was written to after we listed it.
             kept.append(task)
-        except GossipcacheError as error:
-            errors[task.name, task.tag] = error
+        elif isinstance(outcome, GossipcacheError):
+            errors[task.name, task.tag] = outcome
         else:
             deleted.append(task)
-            checkouts.remove_task(query)
+            holders.update(outcome)
     result = PrefixDeleteResult(
         tuple(deleted),
         tuple(kept),
         dry_run=False,
         degraded=plan.degraded,
-        pending=tuple(sorted(pending)),
+        pending=_confirm(client, deleted, holders, timeout_s),
     )
     if not errors:
         return result, None
@@ -85,3 +100,18 @@ def run_deletion(
     if result.deleted:
         return result, PartialFailure(message, first.hint, failures=errors, result=result)
     return result, from_code(first.code, message, first.hint)
+
+
+def _confirm(
+    client: ControlClient, deleted: list[ClusterEntry], holders: set[str], timeout_s: float
+) -> tuple[str, ...]:
+    """Wait for `holders` to drop their copies, and return those that have not."""
+    confirmed = holders
+    for start in range(0, len(deleted), MAX_BATCH_ENTRIES):
+        entry_ids = tuple(task.entry_id for task in deleted[start : start + MAX_BATCH_ENTRIES])
+        request = ConfirmDeletionRequest(entry_ids, tuple(confirmed), timeout_s)
+        try:
+            confirmed = confirmed.difference(client.send(request))
+        except GossipcacheError:  # The deletions stand, and the holders will learn of them.
+            return tuple(sorted(holders))
+    return tuple(sorted(holders - confirmed))
