@@ -26,6 +26,7 @@ from gossipcache.errors import TimedOut, UsageError
 from gossipcache.home.directory import Home
 from gossipcache.home.file_lock import FileLock
 from gossipcache.model.results import ImportResult, ProgressCallback
+from gossipcache.node.fetch.replication_queue import ReplicationQueue
 from gossipcache.node.node import Node
 from gossipcache.requests import ImportRequest, TaskQuery
 from gossipcache.testing import cluster
@@ -111,6 +112,28 @@ def test_export_does_not_blame_node_when_pipe_stalls(cache: Cache, tmp_path: Pat
         pool.submit(read_late)
         with pytest.raises(TimedOut, match="output"):
             cache.export("x", tmp_path / "pipe", overwrite=True, timeout_s=2.0)
+
+
+@pytest.mark.slow
+def test_holder_that_does_not_confirm_fails_no_deletion(
+    daemon: EmbeddedDaemon, cache: Cache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def ignore(*_arguments: object) -> None:
+        await trio.sleep_forever()
+
+    healthy = daemon.add_peer("healthy")
+    monkeypatch.setattr(ReplicationQueue, "_handle_reconcile", ignore)
+    asleep = daemon.add_peer("asleep")
+    names = [f"run/{number}" for number in range(6)]
+    for name in (*names, "old"):
+        cache.import_bytes(name.encode(), name)
+        cache.push(name)
+    result = cache.delete_prefix("run/", timeout_s=4.0)
+    assert {entry.name for entry in result.deleted} == set(names)
+    assert result.pending == (asleep.node.node_id.hex(),)
+    assert not healthy.cache.list("run/", local=True)
+    cache.move("old", "new", timeout_s=4.0)
+    assert not cache.exists("old")
 
 
 def test_call_times_out_when_another_process_starts_node(tmp_path: Path) -> None:

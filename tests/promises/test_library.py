@@ -19,9 +19,7 @@ import pytest
 
 from gossipcache import AsyncCache, Cache
 from gossipcache.client.api import RESPONSE_GRACE_S
-from gossipcache.client.checkout_cache import CheckoutCache
 from gossipcache.client.http import HUNG_NODE_HINT
-from gossipcache.client.prefix_delete import plan_deletion, run_deletion
 from gossipcache.errors import NodeUnreachable, PartialFailure, TimedOut
 from gossipcache.home.directory import Home
 from gossipcache.testing import LocalNode, cluster
@@ -160,32 +158,6 @@ def test_call_succeeds_when_it_has_enough_time(
     _, caller = nodes
     caller.import_bytes(b"data", "never")
     check_rows(subtests, check, caller.home, tmp_path, timeout_s)
-
-
-@pytest.mark.slow
-def test_move_succeeds_when_holder_has_just_frozen() -> None:
-    with cluster(3) as (caller, _, sleeper):
-        caller.import_bytes(b"data", "old", copies=3)
-        with freeze(sleeper):
-            caller.move("old", "new", timeout_s=2 * TIMEOUT_S)
-        assert not caller.exists("old")
-
-
-@pytest.mark.slow
-def test_all_entries_are_deleted_in_time_when_holder_has_just_frozen() -> None:
-    names = [f"run/{number}" for number in range(10)]
-    with cluster(3) as (caller, healthy, sleeper):
-        for name in names:
-            caller.import_bytes(name.encode(), name, copies=3)
-        plan = plan_deletion(caller._start_call(None), "run/", keep_last=0)
-        sleeper_id = sleeper.status().node.id
-        with freeze(sleeper):
-            client, checkouts = caller._start_call(TIMEOUT_S), CheckoutCache(caller._checkout_root)
-            result, error = run_deletion(client, plan, checkouts, TIMEOUT_S)
-        assert error is None
-        assert len(result.deleted) == len(names)
-        assert sleeper_id in result.pending
-        assert not healthy.list("run/", local=True)
 
 
 @pytest.mark.parametrize("timeout_s", [0, -1])
