@@ -28,7 +28,7 @@ from gossipcache.protocol.bitmap import (
 )
 from gossipcache.protocol.messages.schedule import PieceNeed
 from gossipcache.protocol.swarm import NO_CROSS_ZONE_PLAN, PieceReport
-from gossipcache.system.concurrency import BackgroundTasks, unwrap_single_error
+from gossipcache.system.concurrency import unwrap_single_error
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.transfer.download.events import DemandChanged
 from gossipcache.transfer.download.progress import (
@@ -478,7 +478,7 @@ class DownloadManager:
         self._open_session = session
         self._on_end = on_end
         self._running: dict[BlobId, _SharedDownload] = {}
-        self._background = BackgroundTasks(downloader.metrics)
+        self._background = downloader.background
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run downloads in the background until cancelled."""

@@ -10,7 +10,7 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from gossipcache.errors import EntryNotFound, GossipcacheError, NodeUnreachable
+from gossipcache.errors import EntryNotFound, GossipcacheError, NodeUnreachable, TimedOut
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.results import BatchItemResult, ExportResult
 from gossipcache.net.interface import Peer
@@ -502,5 +502,34 @@ def test_stored_range_is_read_when_disk_is_slow_and_holder_has_long_been_offline
             await world.read_ranges("n1", "model", [(0.0, 1)])
             with pytest.raises(NodeUnreachable):
                 await world.read_ranges("n1", "model", [(0.9, 1)])
+
+    run_in_cluster(test, nodes=3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_holder_online", [True, False])
+def test_read_ends_when_disk_hangs_while_stored_tree_loads(is_holder_online: bool) -> None:
+    async def test(world: SimCluster) -> None:
+        recovered = trio.Event()
+
+        async def hang(_writer: PieceWriter) -> None:
+            with trio.move_on_after(600.0, shield=True):  # A thread cannot be cancelled either.
+                await recovered.wait()
+
+        await world.import_content("n0", "model", 64 * PIECE_BYTES)
+        await download_first_piece(world, "n1", "model")
+        if not is_holder_online:
+            await world.kill("n0")
+        await trio.sleep(120.0)
+        started_at = trio.current_time()
+        with patch.object(PieceWriter, "load_stored_tree", hang):
+            if is_holder_online:
+                await world.read_ranges("n1", "model", [(0.9, 1)])
+            else:
+                with pytest.raises(TimedOut, match="disk"):
+                    await world.read_ranges("n1", "model", [(0.9, 1)])
+        assert trio.current_time() - started_at < 60.0
+        recovered.set()
+        await world.read_ranges("n1", "model", [(0.0, 1)])
 
     run_in_cluster(test, nodes=3)
