@@ -24,7 +24,13 @@ from gossipcache.cli.output import adapt_to_shell, format_record_health
 from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import read_settings
 from gossipcache.client.maintenance import find_outdated_node
-from gossipcache.errors import GossipcacheError, IntegrityError, NotPermitted, normalize_error
+from gossipcache.errors import (
+    GossipcacheError,
+    IntegrityError,
+    NotPermitted,
+    explain_process_limits,
+    normalize_error,
+)
 from gossipcache.home.directory import Home
 from gossipcache.home.settings import check_network_settings
 from gossipcache.model.ids import parse_address
@@ -201,7 +207,8 @@ def _check_recovery_key(home: Home) -> Iterator[DoctorFinding]:
 def _is_disk_hung(home: Home) -> bool:
     """Write from a child process, because a process that waits for a hung disk cannot exit."""
     command = [sys.executable, "-I", "-c", _SYNC_SCRIPT, str(home.path)]
-    child = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+    with explain_process_limits():
+        child = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     with suppress(subprocess.TimeoutExpired):
         child.wait(DISK_TIMEOUT_S)
     return child.returncode is None

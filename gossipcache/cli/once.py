@@ -27,7 +27,7 @@ from gossipcache.client.export.destination import (
     is_stdout,
 )
 from gossipcache.client.once import get_or_create, save_private_result
-from gossipcache.errors import GossipcacheError, UsageError
+from gossipcache.errors import GossipcacheError, UsageError, explain_process_limits
 from gossipcache.model.results import ExportResult
 from gossipcache.requests import NAME_FLAGS, ExportRequest, ImportRequest, TaskQuery
 
@@ -117,7 +117,8 @@ def _run_command(command: tuple[str, ...], output: Path) -> None:
         for text in command
     ]
     try:
-        status = subprocess.call(arguments, env=environment, stdout=2)
+        with explain_process_limits():
+            status = subprocess.call(arguments, env=environment, stdout=2)
     except OSError as error:
         raise UsageError(
             f"cannot run {command[0]!r}: {error.strerror}", "check the command after '--'"

@@ -37,7 +37,7 @@ from gossipcache.client.arguments import AnyPath, require_byte_view
 from gossipcache.client.cache import Cache
 from gossipcache.client.deadline import Deadline
 from gossipcache.client.file import WRITE_BUFFER_BYTES, EntryWriter
-from gossipcache.errors import UsageError
+from gossipcache.errors import UsageError, is_thread_limit, make_thread_limit_error
 from gossipcache.model.results import (
     ClusterEntry,
     EntryVersion,
@@ -409,6 +409,11 @@ async def _call_in_thread(cache: Cache, work: Callable[[], R]) -> R:
     except get_cancelled_exc_class():
         cache._abort_calls()
         raise
+    except RuntimeError as error:
+        if not is_thread_limit(error):
+            raise
+        cache._abort_calls()  # A file must not be published without the data of this call.
+        raise make_thread_limit_error() from error
 
 
 class _VersionIterator(AsyncIterator[EntryVersion]):

@@ -29,6 +29,7 @@ from gossipcache.errors import (
     HomeInUse,
     NodeUnreachable,
     TimedOut,
+    explain_process_limits,
     from_code,
 )
 from gossipcache.home.config_file import read_config_text
@@ -174,7 +175,7 @@ def _spawn_node(
         close_in_forked_children(ours)
         close_in_forked_children(theirs)
     with ours:
-        with theirs, open_log(home) as log:
+        with theirs, open_log(home) as log, explain_process_limits():
             log_size = os.fstat(log).st_size
             # Other users can read the command line, which is fine because no flag is secret.
             arguments = {

@@ -23,7 +23,7 @@ import time
 from collections.abc import Mapping
 from pathlib import Path
 
-from gossipcache.errors import GossipcacheError, TimedOut
+from gossipcache.errors import GossipcacheError, TimedOut, explain_process_limits
 from gossipcache.home.directory import Home
 from gossipcache.home.private_files import open_private_file, write_private_file
 from gossipcache.system.build import protect_copy
@@ -208,10 +208,11 @@ def run_system_command(
         return subprocess.CompletedProcess(command, 127, "", "")
     environment = {**os.environ, "LC_ALL": "C", **(variables or {})}
     try:
-        return subprocess.run(
-            command, input=stdin, capture_output=True, errors="surrogateescape", check=False,
-            env=environment, timeout=min(timeout_s, COMMAND_TIMEOUT_S),
-        )  # fmt: skip
+        with explain_process_limits():
+            return subprocess.run(
+                command, input=stdin, capture_output=True, errors="surrogateescape", check=False,
+                env=environment, timeout=min(timeout_s, COMMAND_TIMEOUT_S),
+            )  # fmt: skip
     except subprocess.TimeoutExpired:
         raise TimedOut(
             f"timed out waiting for '{shlex.join(command)}'", "check the system log"

@@ -9,6 +9,7 @@ import ctypes
 import gc
 import json
 import logging
+import math
 import os
 import signal
 import socket
@@ -35,7 +36,7 @@ from gossipcache.daemon.log import (
     flush_log,
     quote_logfmt,
 )
-from gossipcache.errors import GossipcacheError, HomeInUse
+from gossipcache.errors import GossipcacheError, HomeInUse, make_thread_limit_error
 from gossipcache.home.directory import Home, RunMode, RunningNode
 from gossipcache.home.settings import Settings
 from gossipcache.node.node import Node
@@ -284,7 +285,10 @@ def _force_exit_after(seconds: float) -> None:
     """Schedule an exit that happens even if a worker thread is stuck hashing or writing."""
     timer = threading.Timer(seconds, _exit_now, (1,))
     timer.daemon = True
-    timer.start()
+    try:
+        timer.start()
+    except RuntimeError:  # No thread can start. SIGALRM has no handler, so it ends the process.
+        signal.alarm(math.ceil(seconds))
 
 
 def _exit_now(code: int) -> None:
@@ -308,7 +312,11 @@ def main() -> int:
         return _run_service(Home(Path(sys.argv[2])))
     launch_args = json.loads(sys.argv[1])
     startup_pipe = StartupPipe(launch_args["report_fd"])
-    detach()
+    try:
+        detach()
+    except BlockingIOError:  # See EAGAIN in fork(2).
+        startup_pipe.report_error(make_thread_limit_error())
+        return 1
     home = Home(Path(launch_args["home"]))
     return _run_background(home, launch_args["flags"], launch_args["mode"], startup_pipe)
 

@@ -38,6 +38,7 @@ MAX_UNAUTHENTICATED_CONNECTIONS = 512
 RECEIVE_SIZE_BYTES = 256 * 1024
 MIN_SEND_PROGRESS_BYTES = 256 * 1024
 """A TCP client times out unless it reads at least this many bytes per `IDLE_TIMEOUT_S`."""
+CLOSE_RETRY_DELAY_S = 1.0
 THREADED_SEND_MIN_BYTES = 2**20
 """A write of this size blocks in a thread, because the socket would wake the event loop often."""
 THREADED_SEND_TIMEOUT_US = 50_000
@@ -224,6 +225,8 @@ class ServerConnection:
         self._is_sending = False
         self._unauthenticated = unauthenticated
         self.fds: list[int] = []
+        self.has_lost_fds = False
+        """Whether the kernel has dropped the next request's descriptors; see unix(7)."""
         self.max_fds = 1
         """How many descriptors a request may carry. The others are closed."""
         """The next request's descriptor. We keep at most one, so a client cannot exhaust them."""
@@ -365,12 +368,14 @@ class ServerConnection:
             return bytes(await self._stream.receive_some(RECEIVE_SIZE_BYTES))
         flags = socket.MSG_CMSG_CLOEXEC | socket.MSG_DONTWAIT  # See `_send_blocking`.
         try:
-            data, ancillary, _, _ = await self._socket.recvmsg(
+            data, ancillary, result_flags, _ = await self._socket.recvmsg(
                 RECEIVE_SIZE_BYTES, measure_ancillary_bytes(self.max_fds), flags
             )
         except OSError as error:
             raise trio.BrokenResourceError("connection lost") from error
         received = unpack_fds(ancillary)
+        if result_flags & socket.MSG_CTRUNC and not received:
+            self.has_lost_fds = True
         if not self.fds:  # The descriptors of a request must arrive in one message.
             self.fds, received = received[: self.max_fds], received[self.max_fds :]
         await close_fds(received)
@@ -513,7 +518,7 @@ async def close_in_thread(close: Callable[[], object]) -> None:
     """Call `close` in a thread, and abandon the thread if cancelled.
 
     Use this for files received from a client: on a file system such as FUSE, close(2) can block
-    forever.
+    forever. For the same reason, a limit on threads postpones the call, and we do not wait for it.
     """
     closed, token = trio.Event(), trio.lowlevel.current_trio_token()
 
@@ -521,8 +526,17 @@ async def close_in_thread(close: Callable[[], object]) -> None:
         with suppress(trio.RunFinishedError):
             token.run_sync_soon(closed.set)
 
-    trio.lowlevel.start_thread_soon(close, notify)
-    await closed.wait()
+    try:
+        trio.lowlevel.start_thread_soon(close, notify)
+    except RuntimeError:
+        trio.lowlevel.spawn_system_task(_close_later, close)
+    else:
+        await closed.wait()
+
+
+async def _close_later(close: Callable[[], object]) -> None:
+    await trio.sleep(CLOSE_RETRY_DELAY_S)
+    await close_in_thread(close)
 
 
 async def close_fds(fds: list[int]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
 import re
@@ -115,6 +116,7 @@ class Exchange:
         """For both, see `ServerConnection`."""
         # Descriptors that arrive later belong to the next, pipelined request.
         self._fds, connection.fds = connection.fds, []
+        self._has_lost_fds, connection.has_lost_fds = connection.has_lost_fds, False
         self.body_done = trio.Event()
         self.is_disconnected = False
         self.response_started = False
@@ -137,6 +139,11 @@ class Exchange:
     def take_fd(self) -> int | None:
         """Return the file descriptor sent with the request, if any. The caller must close it."""
         return self._fds.pop(0) if self._fds else None
+
+    def raise_if_fds_lost(self) -> None:
+        """Raise `OSError` if the client has sent descriptors for which we had no room."""
+        if self._has_lost_fds:
+            raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
 
     async def close_fds(self) -> None:
         """Close any received file descriptors that the handler did not take."""

@@ -16,7 +16,7 @@ from contextlib import suppress
 import h11
 import trio
 
-from gossipcache.errors import Busy, GossipcacheError, Interrupted, from_os_error
+from gossipcache.errors import Busy, GossipcacheError, Interrupted, from_os_error, is_thread_limit
 from gossipcache.httpd.connection import (
     DISCONNECT_ERRORS,
     EVICTION_INTERVAL_S,
@@ -227,7 +227,8 @@ class HttpServer:
             _log.warning("request failed with an OS error", exc_info=error)
             await self._on_error(exchange, from_os_error(error))
         except Exception as error:
-            _log.exception("request handler failed")
+            if not is_thread_limit(error):
+                _log.exception("request handler failed")
             is_local_user = exchange.request.user is not None
             await self._on_error(exchange, convert_exception(error, is_for_owner=is_local_user))
         except BaseException:  # Cancelled, possibly wrapped in a group by a nursery.

@@ -11,6 +11,8 @@ from gossipcache.errors import (
     InternalError,
     PartialFailure,
     from_code,
+    is_thread_limit,
+    make_thread_limit_error,
     normalize_error,
 )
 from gossipcache.model.results import ErrorReport, HostStatus
@@ -31,6 +33,8 @@ def raise_first_failure() -> Iterator[None]:
         yield
     except BaseExceptionGroup as group:
         errors = leaf_exceptions(group)
+        if any(map(is_thread_limit, errors)):
+            raise make_thread_limit_error() from None
         if len(errors) == 1 or all(isinstance(item, GossipcacheError | OSError) for item in errors):
             raise errors[0] from None
         raise

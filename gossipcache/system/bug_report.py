@@ -4,7 +4,14 @@ from __future__ import annotations
 
 from traceback import walk_tb
 
-from gossipcache.errors import GossipcacheError, InstallationChanged, InternalError, normalize_error
+from gossipcache.errors import (
+    GossipcacheError,
+    InstallationChanged,
+    InternalError,
+    is_thread_limit,
+    make_thread_limit_error,
+    normalize_error,
+)
 from gossipcache.system.build import format_build, has_installation_changed
 
 MAX_FRAMES = 6
@@ -26,6 +33,8 @@ def convert_exception(error: BaseException, *, is_for_owner: bool = True) -> Gos
         return (bugs or errors)[0]
     if isinstance(error, GossipcacheError | OSError):
         return normalize_error(error)
+    if is_thread_limit(error):
+        return make_thread_limit_error()
     if has_installation_changed():  # A lazy import has probably failed, or loaded other code.
         return InstallationChanged(
             "cannot continue: gossipcache was removed or replaced while it was running"

@@ -4,8 +4,8 @@ A node runs about thirty background loops. An unhandled exception in one would c
 others, so even a full disk would crash the node. Each loop therefore runs under `supervise`, and
 each task that it spawns under `run_and_log_errors`.
 
-OS errors, `NoSpace` and `NotPermitted` are expected and logged as warnings. Any other exception is
-a bug: it is logged with a traceback, which also fails a simulation.
+OS errors, a limit on threads, `NoSpace` and `NotPermitted` are expected and logged as warnings. Any
+other exception is a bug: it is logged with a traceback, which also fails a simulation.
 """
 
 from __future__ import annotations
@@ -19,7 +19,14 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 import trio
 
-from gossipcache.errors import GossipcacheError, Interrupted, NoSpace, NotPermitted, normalize_error
+from gossipcache.errors import (
+    GossipcacheError,
+    Interrupted,
+    NoSpace,
+    NotPermitted,
+    is_thread_limit,
+    normalize_error,
+)
 from gossipcache.system.bug_report import convert_exception
 
 if TYPE_CHECKING:  # Clients use this module too, and must not load `prometheus_client`.
@@ -86,7 +93,8 @@ def log_errors(
 def log_failure(metrics: Metrics, description: str, error: BaseException) -> None:
     """Log and count an exception raised by a background task."""
     causes = leaf_exceptions(error)
-    if all(isinstance(cause, OSError | NoSpace | NotPermitted | Interrupted) for cause in causes):
+    expected = OSError | NoSpace | NotPermitted | Interrupted
+    if all(isinstance(cause, expected) or is_thread_limit(cause) for cause in causes):
         metrics.background_system_errors.inc()
         _log.warning("%s failed: %s", description, causes[0])
     else:
@@ -336,6 +344,10 @@ class Wakeup:
         return was_notified
 
 
+class ThreadStartError(RuntimeError):
+    """No thread could start. Unlike after other errors, the work is known not to have run."""
+
+
 # A KeyboardInterrupt before the wait would let the thread reschedule a task that is not waiting.
 @trio.lowlevel.enable_ki_protection
 async def run_in_thread(work: Callable[[], R], interrupt: Callable[[], None] | None = None) -> R:
@@ -345,6 +357,10 @@ async def run_in_thread(work: Callable[[], R], interrupt: Callable[[], None] | N
     copying. For short jobs, those cause more GIL handoffs than the job does.
 
     On cancellation, `interrupt` is called to make `work` fail early, and `Cancelled` is raised.
+
+    Raises:
+        ThreadStartError: At a limit on threads. Work that must not be skipped, such as cleaning
+            up, belongs in a `WorkerPool`.
     """
     task, token = trio.lowlevel.current_task(), trio.lowlevel.current_trio_token()
 
@@ -356,7 +372,10 @@ async def run_in_thread(work: Callable[[], R], interrupt: Callable[[], None] | N
             interrupt()
         return trio.lowlevel.Abort.FAILED
 
-    trio.lowlevel.start_thread_soon(work, deliver)
+    try:
+        trio.lowlevel.start_thread_soon(work, deliver)
+    except RuntimeError as error:
+        raise ThreadStartError(error) from None
     try:
         value: R = await trio.lowlevel.wait_task_rescheduled(abort)
     except Exception:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import random
 import resource
@@ -9,12 +10,12 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from typing import TypeVar
 
 import trio
 
-from gossipcache.system.concurrency import run_in_thread
+from gossipcache.system.concurrency import ThreadStartError, run_in_thread
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.env import MAX_CONNECTIONS, Env, SerialWorker
 from gossipcache.system.sockets import TrioNetwork
@@ -22,13 +23,26 @@ from gossipcache.system.sockets import TrioNetwork
 R = TypeVar("R")
 
 MIN_WORKER_THREADS = 4
+THREAD_RETRY_INTERVAL_S = 0.5
+LIMIT_WARNING_INTERVAL_S = 60.0
+
+_log = logging.getLogger(__name__)
 
 
 class ThreadWorkerPool:
-    """A `WorkerPool` that runs at most `limit` threads at a time."""
+    """A `WorkerPool` that runs at most `limit` threads at a time.
+
+    Other programs can use up `ulimit -u` or a cgroup's pids at any time. Jobs must not fail then,
+    because some of them clean up, nor wait for those programs. So they take turns in a spare
+    thread, which starts with the pool and ends when the pool is garbage collected.
+    """
 
     def __init__(self, limit: int | None = None) -> None:
         self._limiter = trio.CapacityLimiter(limit or max(MIN_WORKER_THREADS, 2 * _count_cpus()))
+        self._spare = ThreadPoolExecutor(max_workers=1)
+        self._spare.submit(lambda: None)  # This starts its thread.
+        self._spare_lock = trio.Lock()
+        self._next_warning_at = 0.0
 
     async def run(self, work: Callable[[], R]) -> R:
         await trio.lowlevel.checkpoint_if_cancelled()
@@ -37,9 +51,29 @@ class ThreadWorkerPool:
         except trio.WouldBlock:
             await self._limiter.acquire()
         try:
-            return await run_in_thread(work)
+            while True:
+                with suppress(ThreadStartError):
+                    return await run_in_thread(work)
+                self._warn_of_limit()
+                # The limit may be gone long before the job in the spare thread ends.
+                with trio.move_on_after(THREAD_RETRY_INTERVAL_S):
+                    async with self._spare_lock:
+                        return await self._run_in_spare_thread(work)
         finally:
             self._limiter.release()
+
+    def _warn_of_limit(self) -> None:
+        if time.monotonic() >= self._next_warning_at:
+            self._next_warning_at = time.monotonic() + LIMIT_WARNING_INTERVAL_S
+            _log.warning("working slowly: 'ulimit -u' or a limit on pids allows no more threads")
+
+    async def _run_in_spare_thread(self, work: Callable[[], R]) -> R:
+        done, token = trio.Event(), trio.lowlevel.current_trio_token()
+        job = self._spare.submit(work)
+        job.add_done_callback(lambda _: token.run_sync_soon(done.set))
+        with trio.CancelScope(shield=True):
+            await done.wait()
+        return job.result()
 
     @contextmanager
     def serial_worker(self) -> Iterator[SerialWorker]:
@@ -48,7 +82,10 @@ class ThreadWorkerPool:
 
 
 class ThreadSerialWorker:
-    """A `SerialWorker` whose thread starts when the first job is submitted."""
+    """A `SerialWorker` whose thread starts when the first job is submitted.
+
+    If the thread cannot start, the jobs run in the caller's.
+    """
 
     def __init__(self) -> None:
         self._executor = ThreadPoolExecutor(max_workers=1)
@@ -56,7 +93,12 @@ class ThreadSerialWorker:
 
     def submit(self, work: Callable[[], object]) -> None:
         self.wait()
-        self._last_job = self._executor.submit(work)
+        try:
+            self._last_job = self._executor.submit(work)
+        except RuntimeError:
+            # The job is still queued, and would run again if a later one started the thread.
+            self._executor.shutdown(cancel_futures=True)
+            work()
 
     def wait(self) -> None:
         job, self._last_job = self._last_job, None

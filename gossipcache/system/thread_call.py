@@ -14,14 +14,20 @@ R = TypeVar("R")
 
 
 class ThreadCall(Generic[R]):
-    """A call that starts at once in a new thread. Use `closing` to wait for it on every path."""
+    """A call that starts at once in a new thread. Use `closing` to wait for it on every path.
+
+    The thread only saves time. If none can start, the constructor makes the call itself.
+    """
 
     _value: R
 
     def __init__(self, function: Callable[..., R], *arguments: object) -> None:
         self._error: BaseException | None = None
         self._thread = Thread(target=self._run, args=(function, *arguments))
-        self._thread.start()
+        try:
+            self._thread.start()
+        except RuntimeError:
+            self._value = function(*arguments)
 
     def _run(self, function: Callable[..., R], *arguments: object) -> None:
         try:
@@ -31,7 +37,8 @@ class ThreadCall(Generic[R]):
 
     def close(self) -> None:
         """Wait until the thread has ended."""
-        self._thread.join()
+        if self._thread.ident is not None:
+            self._thread.join()
 
     def result(self) -> R:
         """Wait for the function, and return its value or raise its exception."""
