@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Callable
 from copy import deepcopy
 from dataclasses import replace
 from pathlib import PurePath
 from typing import TypeVar
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -145,3 +147,33 @@ async def test_promise_is_logged_unless_proposer_is_only_replica(
             node.disk.medium.observer = lambda kind, *_: operations.append(kind)
         await cluster.nodes[0].publish("model")
         assert operations.count("write") == writes
+
+
+@pytest.mark.parametrize(
+    ("error", "fault"),
+    [
+        (RuntimeError("can't start new thread"), ""),
+        (MemoryError(), ""),
+        (KeyboardInterrupt(), ""),
+        (OSError(errno.EMFILE, "Too many open files"), ""),
+        (OSError(errno.EIO, "Input/output error"), "failing"),
+    ],
+)
+async def test_no_commit_of_batch_succeeds_when_write_raises(
+    error: BaseException, fault: str, autojump_clock: MockClock
+) -> None:
+    scheduler = Scheduler(SimDisk())
+    await scheduler.start()
+
+    async def commit(number: int) -> None:
+        scheduler.promise(number)
+        with pytest.raises(type(error)):
+            await scheduler.log.commit()
+
+    # The second commit joins the batch of the first, which is still taking the lock.
+    with patch.object(SlowWorkers, "run", side_effect=error):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(commit, 1)
+            nursery.start_soon(commit, 2)
+    assert not scheduler.replica.registers
+    assert scheduler.log.fault == fault
