@@ -96,6 +96,8 @@ class PieceSink(Protocol):
     chunk_size: int
     saved_bytes: int
     """By how much compression has shortened the piece. The channel sets it before `finish`."""
+    error: Exception | None
+    """Why this node could not take the piece. The channel sets it if no thread can start."""
 
     def write(self, chunk: memoryview) -> None:
         """Consume the next `chunk_size` bytes in the receiving thread. Must not raise."""

@@ -23,6 +23,8 @@ from gossipcache.errors import (
     NotPermitted,
     ProtocolError,
     TimedOut,
+    is_thread_limit,
+    make_thread_limit_error,
 )
 from gossipcache.model.ids import Address, NodeId
 from gossipcache.model.timeouts import BULK_RPC_TIMEOUT_S
@@ -60,7 +62,13 @@ from gossipcache.protocol.messages.rpc import (
     ReverseUploadNotification,
 )
 from gossipcache.protocol.signing import Identity
-from gossipcache.system.concurrency import BackgroundTasks, Future, log_failure, run_and_log_errors
+from gossipcache.system.concurrency import (
+    BackgroundTasks,
+    Future,
+    leaf_exceptions,
+    log_failure,
+    run_and_log_errors,
+)
 from gossipcache.system.env import BoundPort, ByteStream, Env
 from gossipcache.system.metrics import Metrics
 from gossipcache.system.rate_limit import PerSourceRateLimiter
@@ -738,7 +746,10 @@ class ConnectionManager:
             await self._channel_handler(channel)
         except (trio.EndOfChannel, trio.ClosedResourceError, GossipcacheError) as error:
             _log.debug("piece channel closed: %r", error)
-        except Exception:
+        except Exception as error:
+            if all(map(is_thread_limit, leaf_exceptions(error))):
+                _log.warning("cannot serve pieces: %s", make_thread_limit_error().message)
+                return
             _log.exception("piece channel handler failed")
             self._metrics.background_internal_errors.inc()
 

@@ -40,7 +40,7 @@ from gossipcache.net.frames import (
 from gossipcache.net.interface import PieceSink, Throttle
 from gossipcache.protocol.codec import MAX_MESSAGE_BYTES
 from gossipcache.system.compression import MIN_BLOCK_BYTES
-from gossipcache.system.concurrency import cancel_when_set
+from gossipcache.system.concurrency import ThreadStartError, cancel_when_set
 from gossipcache.system.env import ByteStream
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.metrics import Metrics
@@ -367,7 +367,13 @@ class WebSocketStream(trio.abc.Stream):
 
         chunk_size = _DISCARD_CHUNK_BYTES if sink is None else sink.chunk_size
         saved_before = self._stream.saved_bytes
-        await self._stream.receive_chunks(piece.size, chunk_size, consume, piece.head)
+        try:
+            await self._stream.receive_chunks(piece.size, chunk_size, consume, piece.head)
+        except ThreadStartError as error:
+            if sink is not None:  # Otherwise the peer would be blamed for the lost connection.
+                sink.error = error
+                sink.finish()
+            raise
         saved_bytes = self._stream.saved_bytes - saved_before
         self._metrics.wire_received_bytes.inc(piece.size - saved_bytes)
         if sink is not None and self._current_request_id is not None:

@@ -35,6 +35,7 @@ class BufferSink:
 
     chunk_size = 65_536
     saved_bytes = 0
+    error: Exception | None = None
 
     def __init__(self, buffer: bytearray, on_finished: Callable[[], None] | None = None) -> None:
         self.size = len(buffer)

@@ -23,10 +23,12 @@ from gossipcache.protocol.messages.transfer import (
     InlineContentResponse,
 )
 from gossipcache.requests import ExportRequest, TaskQuery
+from gossipcache.system.concurrency import ThreadStartError
 from gossipcache.transfer.download.writer import PieceWriter
 from gossipcache.transfer.merkle import DigestTree
 from sim.cluster.oracle import write_tree
 from sim.network.fabric import LinkProfile
+from sim.network.stream import SimStream
 from tests.node.harness import (
     DATA_DIR,
     PIECE_BYTES,
@@ -531,5 +533,27 @@ def test_read_ends_when_disk_hangs_while_stored_tree_loads(is_holder_online: boo
         assert trio.current_time() - started_at < 60.0
         recovered.set()
         await world.read_ranges("n1", "model", [(0.0, 1)])
+
+    run_in_cluster(test, nodes=3)
+
+
+@pytest.mark.slow
+def test_download_outlasts_brief_limit_on_threads_and_names_lasting_one() -> None:
+    refusal = ThreadStartError("can't start new thread")
+
+    async def limit_briefly() -> None:
+        with patch.object(SimStream, "receive_chunks", side_effect=refusal):
+            await trio.sleep(5.0)
+
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "model", 64 * PIECE_BYTES)
+        with (
+            patch.object(SimStream, "receive_chunks", side_effect=refusal),
+            pytest.raises(GossipcacheError, match="ulimit -u"),
+        ):
+            await world.read_ranges("n1", "model", [(0.0, 1)])
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(limit_briefly)
+            await world.read_ranges("n2", "model", [(0.0, 1)])
 
     run_in_cluster(test, nodes=3)
