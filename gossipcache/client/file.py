@@ -260,7 +260,12 @@ class EntryWriter(io.BufferedIOBase):
         self._buffer = bytearray()
         self._size = 0
         self._is_finished = False
-        self._may_have_wrapper = False
+        self._wrapper_count = 0
+        self._may_have_pending_text = False
+        self._used_at: tuple[str, int] | None = None
+        """The instruction that has last written, or was the first since then to read `closed`."""
+        self._is_check_noted = False
+        """Finding that instruction for each of many small texts would be slow."""
         self._is_wrapper_collected = False
         self._is_loss_unreported = False
         self._has_failed = False
@@ -271,13 +276,22 @@ class EntryWriter(io.BufferedIOBase):
         """The name of the entry."""
         return self._request.cid
 
+    @property
+    def closed(self) -> bool:
+        """Whether the file is closed. An `io.TextIOWrapper` asks this before it accepts text."""
+        if not self._is_check_noted and self._wrapper_count:
+            self._used_at = _locate_caller()
+            if self._used_at[0] != "OpenFile.close":  # fsspec asks too, and writes nothing.
+                self._may_have_pending_text = self._is_check_noted = True
+        return super().closed
+
     def record_mode(self, mode: int) -> None:
         """Take the executable and private bits from `mode`. Call this before the first write."""
         self._request = add_file_attributes(self._request, mode, 0)
 
     def readable(self) -> bool:
         """Return False. An `io.TextIOWrapper` asks this when it is created."""
-        self._may_have_wrapper = True
+        self._wrapper_count += 1
         return False
 
     def writable(self) -> bool:
@@ -290,8 +304,10 @@ class EntryWriter(io.BufferedIOBase):
 
     def write(self, buffer: ReadableBuffer, /) -> int:
         """Append all of `buffer`, and return its size in bytes."""
-        if self.closed:
+        if super().closed:
             raise ValueError("write to closed file")
+        if self._wrapper_count:
+            self._used_at, self._is_check_noted = _locate_caller(), False
         view = require_byte_view(buffer)
         if len(self._buffer) + len(view) < WRITE_BUFFER_BYTES:
             self._buffer += view
@@ -300,6 +316,14 @@ class EntryWriter(io.BufferedIOBase):
                 self._send(view[start : start + MAX_SEND_BYTES])
         self._size += len(view)
         return len(view)
+
+    def flush(self) -> None:
+        """Do nothing, because the content is published only when the file is closed."""
+        super().flush()
+        # A wrapper that is flushed, detached or closed asks for `closed`, writes its text and calls
+        # this, all within one instruction of its caller. A direct call leaves the text where it is.
+        if self._used_at == _locate_caller():
+            self._may_have_pending_text = self._is_check_noted = False
 
     def close(self) -> None:
         """Publish the content, unless an exception is propagating.
@@ -358,8 +382,9 @@ class EntryWriter(io.BufferedIOBase):
     def _prepare_end_of_block(self) -> None:
         """Collect buffered text, or raise `Interrupted` if `close` has discarded the content."""
         # A wrapper that the caller still holds may have all of the text. We would replace the
-        # entry with an empty one. Only a search of the heap finds the wrapper.
-        if self._may_have_wrapper and not self.closed:
+        # entry with an empty one. Only a search of the heap finds the wrapper. That stops all
+        # threads, so we avoid it if we can. We cannot tell which of several wrappers was flushed.
+        if (self._may_have_pending_text or self._wrapper_count > 1) and not self.closed:
             for referrer in gc.get_referrers(self):
                 if isinstance(referrer, io.TextIOWrapper):
                     referrer.flush()
@@ -390,3 +415,11 @@ class EntryWriter(io.BufferedIOBase):
         self._upload.send(data)
         self._buffer, self._has_failed = bytearray(), False
         return self._upload
+
+
+def _locate_caller() -> tuple[str, int]:
+    """Return the function and the offset of the instruction that has led to the calling method."""
+    frame = sys._getframe(1).f_back
+    if frame is None:  # `atexit` calls from C.
+        return "", 0
+    return frame.f_code.co_qualname, frame.f_lasti

@@ -25,6 +25,7 @@ from fsspec.spec import AbstractFileSystem
 from fsspec.utils import other_paths, stringify_path
 from msgspec.structs import replace
 
+from gossipcache.client.api import Upload
 from gossipcache.client.cache import Cache
 from gossipcache.client.deadline import Deadline
 from gossipcache.client.file import EntryWriter
@@ -615,10 +616,6 @@ class _TaggedNames(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no t
 class _FileWriter(EntryWriter):
     """An `EntryWriter` that raises the built-in exceptions."""
 
-    def write(self, buffer: ReadableBuffer, /) -> int:
-        with self._translate_errors():
-            return super().write(buffer)
-
     def close(self) -> None:
         # This is how a block of `fsspec.open` ends normally.
         if sys.exception() is self._error_at_open and not self._is_wrapper_collected:
@@ -632,6 +629,11 @@ class _FileWriter(EntryWriter):
             super().commit()
         assert self.result is not None
         _log_warnings(self.result)
+
+    def _send(self, data: ReadableBuffer) -> Upload:
+        # We must not override `write`, which looks at its caller.
+        with self._translate_errors():
+            return super()._send(data)
 
     @contextmanager
     def _translate_errors(self) -> Iterator[None]:

@@ -131,6 +131,62 @@ def test_block_publishes_text_when_wrapper_is_still_held(
     assert daemon.read_all() == {("x", ""): b"[1]"}
 
 
+@each_opener
+@pytest.mark.parametrize("flushed", ["file", "wrapper too early", "other wrapper"])
+def test_block_publishes_held_text_when_a_flush_has_missed_it(
+    daemon: EmbeddedDaemon, open_writer: Callable[[EmbeddedDaemon, str], Any], flushed: str
+) -> None:
+    with open_writer(daemon, "x") as file:
+        text = io.TextIOWrapper(file, "ascii")
+        text.flush()
+        text.write("held")
+        if flushed == "file":
+            file.write(b"")
+            file.flush()
+        elif flushed == "other wrapper":
+            io.TextIOWrapper(file, "ascii").detach()
+    assert daemon.read_all() == {("x", ""): b"held"}
+
+
+@pytest.fixture
+def forbid_heap_search(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gc, "get_referrers", lambda *_: pytest.fail("the heap was searched"))
+
+
+@pytest.mark.usefixtures("forbid_heap_search")
+@pytest.mark.parametrize("compression", [None, "gzip"])
+def test_fsspec_writes_text_without_searching_heap(
+    daemon: EmbeddedDaemon, compression: str | None
+) -> None:
+    home = str(daemon.home.path)
+    files = fsspec.filesystem("gossipcache", home=home)
+    with fsspec.open("gossipcache://url", "wt", compression=compression, home=home) as file:
+        file.write("text")
+    with files.transaction, files.open("transaction", "w", compression=compression) as file:
+        file.write("text")
+    files.write_text("whole", "text")
+    assert files.read_text("whole") == "text"
+    for name in ("url", "transaction"):
+        assert files.read_text(name, compression=compression) == "text"
+
+
+@each_opener
+@pytest.mark.usefixtures("forbid_heap_search")
+@pytest.mark.parametrize("method", ["flush", "detach", "close"])  # pandas detaches.
+@pytest.mark.parametrize("size", [0, 1, 100_000])
+def test_block_does_not_search_heap_when_wrapper_holds_no_text(
+    daemon: EmbeddedDaemon,
+    open_writer: Callable[[EmbeddedDaemon, str], Any],
+    method: str,
+    size: int,
+) -> None:
+    with open_writer(daemon, "x") as file:
+        text = io.TextIOWrapper(file, "ascii")
+        text.write("a" * size)
+        getattr(text, method)()
+    assert daemon.read_all() == {("x", ""): b"a" * size}
+
+
 async def test_async_block_raises_when_write_is_not_awaited(daemon: EmbeddedDaemon) -> None:
     cache = AsyncCache(daemon.home.path)
     await cache.import_bytes(b"old", "x")
