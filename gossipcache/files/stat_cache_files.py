@@ -36,7 +36,9 @@ class StatCacheFile:
         key = blake3(os.fsencode(os.path.realpath(directory))).hexdigest(16)
         name = f"stat-cache/{purpose}-{key}"
         self._path = find_checkout_root(home) / name
-        self._other_paths = {root / name for root in list_checkout_roots(home)} - {self._path}
+        # Root writes nothing to another user's home, but respects what that user has recorded.
+        roots = (*list_checkout_roots(home), home.checkouts_path)
+        self._other_paths = {root / name for root in roots} - {self._path}
 
     def load(self) -> StatCache:
         """Return the saved cache, or an empty one if it is missing, damaged or unreadable."""

@@ -13,6 +13,9 @@ from gossipcache.home.host import is_on_network_file_system
 from gossipcache.home.private_files import get_user_temp_path, require_owned_by_user
 from gossipcache.system.paths import is_present
 
+ROOT_CACHE_PATH = "/var/cache/gossipcache-root"
+"""Stands in for root's cache directory if the environment names that of another user."""
+
 
 def resolve_home(path: str | None) -> Home:
     """Return the home directory given by `path`, `GOSSIPCACHE_HOME` or the default, in order.
@@ -117,12 +120,29 @@ def find_checkout_root(home: Home) -> Path:
 
 def list_checkout_roots(home: Home) -> list[Path]:
     """Return the directories among which `find_checkout_root` chooses, best first."""
+    if home.is_visited_by_root():
+        # The owner could not replace our files there, and could redirect our writes with symlinks.
+        # Each home gets its own directory, because checkouts are pruned according to its store.
+        return [Path(f"{_find_root_cache()}/homes{os.path.realpath(home.path)}")]
     # Hosts must not share checkouts, because each node prunes them according to its own store.
     # A symlink leads to another disk, which the user has chosen for its space.
     if home.is_default and not home.is_per_host and not os.path.islink(home.path):
-        import platformdirs
-
-        with suppress(RuntimeError):  # There is neither $HOME nor a passwd entry.
-            directory = platformdirs.user_cache_dir("gossipcache", appauthor=False)
-            return [Path(directory), home.checkouts_path]
+        with suppress(RuntimeError):
+            return [Path(_get_user_cache()), home.checkouts_path]
     return [home.checkouts_path]
+
+
+def _find_root_cache() -> str:
+    with suppress(RuntimeError):
+        directory = _get_user_cache()
+        is_own = os.lstat(find_existing_ancestor(os.path.abspath(directory))).st_uid == 0
+        if is_own:  # `sudo -E` keeps the user's `$HOME`.
+            return directory
+    return ROOT_CACHE_PATH
+
+
+def _get_user_cache() -> str:
+    """Return the cache directory, or raise `RuntimeError` without `$HOME` and a passwd entry."""
+    import platformdirs
+
+    return platformdirs.user_cache_dir("gossipcache", appauthor=False)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import shlex
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -36,6 +37,20 @@ def require_owned_by_user(directory: str) -> str:
         if os.lstat(directory).st_uid != os.geteuid():
             raise NotPermitted(f"{directory} belongs to another user", OWN_HOME_HINT)
     return directory
+
+
+def suggest_chown(path: Path | str | None) -> str | None:
+    """Return a hint if `path` is, or lies in, something that root has left in our directory."""
+    if path is None:  # Not every `OSError` has a `filename`.
+        return None
+    entry = Path(path)
+    with suppress(OSError):
+        while entry != entry.parent and not os.path.lexists(entry):  # Root's are private.
+            entry = entry.parent
+        user = os.geteuid()
+        if user != 0 and entry.lstat().st_uid == 0 and entry.parent.stat().st_uid == user:
+            return f"{entry} belongs to root; run 'sudo chown -hR {user} {shlex.quote(str(entry))}'"
+    return None
 
 
 def make_private_directories(path: Path) -> None:
@@ -96,9 +111,8 @@ def read_secret_file(path: Path) -> bytes:
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except OSError as error:
-        raise NotPermitted(
-            f"cannot read {path}: {error.strerror}", "check the file's owner and mode"
-        ) from error
+        hint = suggest_chown(path) or "check the file's owner and mode"
+        raise NotPermitted(f"cannot read {path}: {error.strerror}", hint) from error
     with os.fdopen(descriptor, "rb") as file:
         if os.fstat(descriptor).st_mode & 0o077:
             _restrict_secret_mode(descriptor, path)
@@ -108,7 +122,9 @@ def read_secret_file(path: Path) -> bytes:
 def _restrict_secret_mode(descriptor: int, path: Path) -> None:
     # Kubernetes makes all files in a volume group-readable (`fsGroup`) on every mount.
     with suppress(OSError):
-        os.fchmod(descriptor, 0o600)
+        # With a symlink, another user could make root change the mode of any file.
+        if path.lstat().st_uid in (0, os.fstat(descriptor).st_uid):
+            os.fchmod(descriptor, 0o600)
     mode = os.fstat(descriptor).st_mode
     if not mode & 0o077:
         warn_once(f"{path} was readable by other users; changed its mode to 600")
