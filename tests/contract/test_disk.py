@@ -12,7 +12,7 @@ from unittest.mock import patch
 
 import pytest
 
-from gossipcache.errors import IntegrityError
+from gossipcache.errors import IntegrityError, NoSpace
 from gossipcache.system.disk import WRITE_BEHIND_BYTES, OsDisk, OsFile
 from gossipcache.system.filesystem import MAX_SEPARATE_SYNCS, DirHandle, Disk, DiskFile
 from sim.storage.disk import SimDisk
@@ -87,6 +87,24 @@ def test_write_past_eof_fills_gap_with_zeros(disk: Disk, home: PurePath) -> None
     file.write_at(3, b"x")
     assert file.read_at(0, 9) == b"\0\0\0x"
     file.close()
+
+
+def test_allocate_restores_size_and_content_when_disk_fills(tmp_path: Path) -> None:
+    def allocate_half(descriptor: int, _offset: int, size: int) -> None:
+        os.ftruncate(descriptor, size // 2)
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    with closing(create_file(OsDisk(), tmp_path / "a", b"abc")) as file:
+        with patch("os.posix_fallocate", allocate_half), pytest.raises(NoSpace):
+            file.allocate(10_000)
+        assert file.read_at(0, 10_000) == b"abc"
+
+
+def test_allocate_sets_size_when_file_system_cannot_reserve_space(tmp_path: Path) -> None:
+    with closing(create_file(OsDisk(), tmp_path / "a", b"abc")) as file:
+        with patch("os.posix_fallocate", side_effect=OSError(errno.EOPNOTSUPP, "")):
+            file.allocate(5)
+        assert file.read_at(0, 9) == b"abc\0\0"
 
 
 def test_allocate_and_truncate_set_size(disk: Disk, home: PurePath) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from pathlib import PurePath
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given, settings
@@ -37,6 +38,17 @@ def read_journal_file(disk: SimDisk) -> bytes:
     content = disk.get_file(PATH)
     assert content is not None
     return content
+
+
+def test_open_removes_only_reserve_file_when_it_cannot_be_allocated() -> None:
+    disk, reserve_path = SimDisk(), PATH.with_name("journal.reserve")
+    open_journal(disk).put(b"a", b"1")
+    with patch.object(SimFile, "allocate", side_effect=NoSpace("the disk is full")):
+        journal = Journal.open(disk, PATH, reserve=True)
+    # An empty file would count as a reserve at the next start.
+    assert (disk.stat(reserve_path), journal.get(b"a")) == (None, b"1")
+    journal.put(b"b", b"2")
+    assert disk.get_file(reserve_path) == bytes(journal_module.RESERVE_BYTES)
 
 
 def test_entries_persist_after_reopen() -> None:

@@ -415,6 +415,21 @@ def test_local_delete_keeps_last_copy_when_node_has_missed_its_rollback() -> Non
     run_in_cluster(test, nodes=2)
 
 
+def test_forced_local_delete_frees_earlier_version_when_no_scheduler_answers() -> None:
+    async def test(world: SimCluster) -> None:
+        await import_latest(world, "n0", make_content(1))
+        await import_latest(world, "n1", make_content(2), copies=1)
+        await trio.sleep(10)
+        with intercept_requests(world, "n0", ReadRecordsRequest, lose_request):
+            with pytest.raises(TimedOut):
+                await world.delete("n0", "latest", local=True)
+            assert list_states(world, "n0") == ["previous"]
+            await world.delete("n0", "latest", local=True, force=True)
+        assert (list_states(world, "n0"), list_states(world, "n1")) == ([], ["current"])
+
+    run_in_cluster(test, nodes=2)
+
+
 def test_local_delete_reports_import_that_is_still_running() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "draft", SIZE)

@@ -2,6 +2,8 @@ from __future__ import annotations
 
 import errno
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import PurePath
 
 import pytest
 
@@ -65,6 +67,27 @@ def test_checkpoint_claims_nothing_for_new_version_when_task_is_replaced(sim: Si
     sim.download(OLD, old, [0])
     assert (sim.blob().blob_id, sim.blob().have.count) == (BLOB, 0)
     check_invariants(sim)
+
+
+def test_abort_download_forgets_detached_file_and_spares_output(sim: SimHarness) -> None:
+    sim.disk.medium.supports_reflinks = False
+    content = random_content(MIN_DETACHED_LEAVES * PIECE)
+    signed = manifest_for(content)
+    blob = sim.begin_download(content, signed)
+    sim.download(content, signed, [0])
+    sim.write(content, signed, list(range(1, MIN_DETACHED_LEAVES)))
+    stat = sim.store.files.stat(blob)
+    assert stat is not None
+    sim.store.finisher.finish_download(signed.blob_id, output_device=stat.device)
+    detached_path, output = sim.content_path(), PurePath("/output")
+    with closing(sim.disk.open(detached_path, "read")) as file:
+        sim.disk.link(file, output)
+
+    sim.store.finisher.abort_download(signed.blob_id)
+
+    assert (sim.blob().state, sim.blob().have.count) == ("partial", 0)
+    assert sim.store.finisher.claim_movable_files(signed.blob_id) == {}
+    assert (sim.disk.get_file(detached_path), sim.disk.get_file(output)) == (None, content)
 
 
 def test_detached_file_can_be_claimed_only_once(sim: SimHarness) -> None:
