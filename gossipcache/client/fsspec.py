@@ -20,6 +20,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import quote, unquote
 
 from fsspec.callbacks import DEFAULT_CALLBACK, Callback
+from fsspec.compression import compr
+from fsspec.core import get_compression
 from fsspec.implementations.local import make_path_posix
 from fsspec.spec import AbstractFileSystem
 from fsspec.utils import other_paths, stringify_path
@@ -537,6 +539,22 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         """Return whether `path` has wildcards other than `?tag=`, and is not an existing name."""
         return has_magic(path.replace("?tag=", "")) and not self.exists(path)
 
+    def open(
+        self,
+        path: str,
+        mode: str = "rb",
+        block_size: int | None = None,
+        cache_options: Any = None,
+        compression: str | None = None,
+        **options: Any,
+    ) -> Any:
+        """Open a file as fsspec does, except that closing a compressed one publishes it."""
+        method = get_compression(path, compression)
+        if method is None or mode not in ("wb", "xb"):
+            return super().open(path, mode, block_size, cache_options, method, **options)
+        file = super().open(path, mode, **options)
+        return _CompressedWriter(compr[method](file, mode="w"), file)
+
     def _open(
         self, path: str, mode: str = "rb", autocommit: bool = True, **options: Any
     ) -> io.BufferedIOBase:
@@ -611,6 +629,32 @@ class _TaggedNames(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no t
 
     def exists(self, path: str, **options: Any) -> bool:
         return self._files.exists(_join_tag(path, self._tag), **options)
+
+
+class _CompressedWriter(io.BufferedIOBase):
+    """Closes a file after its compressor. Most of those leave it open, and so unpublished."""
+
+    def __init__(self, compressor: io.BufferedIOBase, file: EntryWriter) -> None:
+        self._compressor = compressor
+        self._file = file
+        self._dealloc_warn = file._dealloc_warn
+
+    def writable(self) -> bool:
+        return True
+
+    def write(self, buffer: ReadableBuffer, /) -> int:
+        return self._compressor.write(buffer)
+
+    def tell(self) -> int:
+        return self._compressor.tell()
+
+    def close(self) -> None:
+        super().close()
+        self._compressor.close()
+        self._file.close()
+
+    def __del__(self) -> None:
+        """Do not close the file, which would publish it although it may be incomplete."""
 
 
 class _FileWriter(EntryWriter):

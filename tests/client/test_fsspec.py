@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import gzip
 import os
 from collections.abc import Iterator
 from functools import partial
@@ -669,3 +670,21 @@ def test_move_into_directory_spares_the_entry_without_a_tag(files: Any, node: Lo
     files.mv("m?tag=v1", "archive/m")
     assert files.cat("archive/m") == b"1"
     assert len(node.list()) == 1
+
+
+@pytest.mark.parametrize(("mode", "content"), [("wb", b"text"), ("w", "text")])
+def test_compressed_file_is_published_only_when_it_is_closed_normally(
+    files: Any, mode: str, content: str | bytes
+) -> None:
+    def write_and_fail() -> None:
+        with files.open("failed", mode, compression="gzip") as file:
+            file.write(content)
+            raise ZeroDivisionError
+
+    with files.open("log.gz", mode, compression="infer") as file:
+        file.write(content)
+    with pytest.raises(ZeroDivisionError):
+        write_and_fail()
+    files.open("abandoned", mode, compression="gzip").write(content)
+    assert gzip.decompress(files.cat_file("log.gz")) == b"text"
+    assert files.ls("", detail=False) == ["log.gz"]
