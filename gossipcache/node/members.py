@@ -14,7 +14,7 @@ from gossipcache.auth.trust import TrustStore
 from gossipcache.dht.membership.service import MembershipService
 from gossipcache.errors import GossipcacheError, NodeUnreachable, NotFound, NotPermitted
 from gossipcache.model.hints import UPGRADE_HINT, format_command
-from gossipcache.model.ids import Address, NodeId, TaskId, format_task_name, parse_node_id
+from gossipcache.model.ids import Address, NodeId, TaskId, parse_node_id
 from gossipcache.model.results import DownloadSource
 from gossipcache.model.timeouts import BULK_RPC_TIMEOUT_S, RPC_TIMEOUT_S
 from gossipcache.model.units import format_time
@@ -77,7 +77,7 @@ class Members:
             cause = f"this node may only write names that start with {prefixes}"
         else:
             cause = "this node is read-only"
-        raise NotPermitted(f"cannot {action} {format_task_name(task.cid, task.tag)}: {cause}", hint)
+        raise NotPermitted(f"cannot {action} {task.display_name}: {cause}", hint)
 
     def list_other_alive(self) -> list[NodeId]:
         """Return the other members whose state is alive, sorted by id."""

@@ -29,7 +29,7 @@ from gossipcache.errors import (
     normalize_error,
 )
 from gossipcache.model.config import NodeConfig
-from gossipcache.model.ids import Address, TaskId, derive_task_id
+from gossipcache.model.ids import Address, TaskId
 from gossipcache.model.results import (
     BatchItemResult,
     DeleteResult,
@@ -275,7 +275,7 @@ class Node:
             result = await deleter.delete(request)
             if not request.local:
                 return result
-            task_id = derive_task_id(request.task.cid, request.task.tag)
+            task_id = request.task.task_id
             return replace(result, unpinned=await self.services.pins.discard(task_id))
 
     async def open_export(

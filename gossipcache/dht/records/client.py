@@ -463,7 +463,7 @@ class RecordClient:
     async def _remove_deleted(self, listings: _Listings) -> None:
         """Read the tasks on which no two schedulers agree, and drop those that are gone."""
         unconfirmed = {
-            derive_task_id(name.cid, name.tag): name
+            name.task_id: name
             for name, rows in listings.items()
             if len(rows) < 2 or rows[1].version != rows[0].version
         }

@@ -25,7 +25,7 @@ from gossipcache.errors import (
     TimedOut,
 )
 from gossipcache.model.config import NodeConfig
-from gossipcache.model.ids import NodeId, TaskId, derive_task_id, format_task_name
+from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.model.results import ErrorReport, MemberInfo, NodeStatus, RingResult, RingShare
 from gossipcache.model.units import format_count, format_truncated_list
 from gossipcache.model.version import __version__
@@ -129,7 +129,7 @@ class StatusReporter:
                 problems.append(ErrorReport(NoSpace.code, f"{name} counts as offline", hint))
         conflicts = self.list_recent_conflicts()
         if conflicts:
-            names = [format_task_name(name.cid, name.tag) for name in conflicts]
+            names = [name.display_name for name in conflicts]
             listed = format_truncated_list(names)
             message = (
                 f"writes were kept under another tag, because their names had changed: {listed}"
@@ -224,7 +224,7 @@ class StatusReporter:
         ring = self.membership.ring()
         replicas: tuple[NodeId, ...] = ()
         if task is not None:
-            replicas = ring.replicas(derive_task_id(task.cid, task.tag))
+            replicas = ring.replicas(task.task_id)
         return RingResult(
             digest=ring.digest.hex(),
             schedulers=tuple(

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from cachetools import LRUCache
 
 from gossipcache.errors import GossipcacheError, normalize_error
-from gossipcache.model.ids import TaskId, derive_task_id
+from gossipcache.model.ids import TaskId
 from gossipcache.model.results import FailedExport
 from gossipcache.requests import TaskQuery
 from gossipcache.system.env import Env
@@ -29,7 +29,7 @@ class ExportFailures:
     @contextmanager
     def record(self, query: TaskQuery) -> Iterator[None]:
         """Record any error raised in the block. If there is none, clear the previous one."""
-        failures, task_id = self._failures, derive_task_id(query.cid, query.tag)
+        failures, task_id = self._failures, query.task_id
         try:
             yield
         except (GossipcacheError, OSError) as error:

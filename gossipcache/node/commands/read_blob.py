@@ -14,7 +14,6 @@ from gossipcache.errors import (
     NodeUnreachable,
     NoSpace,
 )
-from gossipcache.model.ids import format_task_name
 from gossipcache.node.commands.read_cache import ReadCache
 from gossipcache.node.fetch.fetcher import Fetcher
 from gossipcache.node.progress import MIN_REPORTED_STALL_S, ProgressTracker
@@ -282,7 +281,7 @@ class BufferedBlobReader:
             except NodeUnreachable as error:
                 stored = self.store.catalog.find_reference(self.reference.task_id, self._blob_id)
                 if self.reference.is_current and stored is not None and not stored.is_current:
-                    name = format_task_name(self._manifest.cid, self._manifest.tag)
+                    name = self._manifest.display_name
                     raise Conflict(
                         f"cannot finish reading {name}: it was replaced, and no online node has"
                         " the old version",

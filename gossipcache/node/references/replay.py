@@ -30,7 +30,7 @@ from gossipcache.errors import (
     NotPermitted,
     QuorumLost,
 )
-from gossipcache.model.ids import BlobId, TaskId, format_task_name
+from gossipcache.model.ids import BlobId, TaskId
 from gossipcache.protocol.manifest import SignedManifest, SignedTombstone, sign_manifest
 from gossipcache.protocol.signing import Identity
 from gossipcache.system.concurrency import Wakeup, for_each_concurrent
@@ -213,7 +213,7 @@ class Replayer:
         head = record.manifest
         if head is None or deletion.epoch or head.publisher == self._identity.node_id:
             return
-        name = format_task_name(head.manifest.cid, head.manifest.tag)
+        name = head.manifest.display_name
         _log.warning("%s was deleted here, but stays because it has changed elsewhere", name)
 
     async def _replay_reference(self, reference: Reference) -> None:
@@ -251,7 +251,7 @@ class Replayer:
         """Log that a write cannot be replayed, and keep that for `doctor` until it is settled."""
         if isinstance(error, QuorumLost):
             return  # It waits like all other provisional writes.
-        name = format_task_name(signed.manifest.cid, signed.manifest.tag)
+        name = signed.manifest.display_name
         failure = f"{name} ({error.message})"
         if self.failures.get(signed.task_id) != failure:
             _log.warning("cannot publish this node's change of %s: %s", name, error.message)

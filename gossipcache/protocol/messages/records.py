@@ -31,7 +31,13 @@ from typing import Annotated, Literal, TypeVar
 from msgspec import Meta
 
 from gossipcache.model.fields import Digest
-from gossipcache.model.ids import MAX_CID_BYTES, MAX_TAG_BYTES
+from gossipcache.model.ids import (
+    MAX_CID_BYTES,
+    MAX_TAG_BYTES,
+    TaskId,
+    derive_task_id,
+    format_task_name,
+)
 from gossipcache.protocol.codec import (
     MAX_RESPONSE_ROWS_BYTES,
     CompactRecord,
@@ -307,6 +313,16 @@ class TaskName(CompactRecord, frozen=True, order=True):
 
     cid: Cid
     tag: Tag
+
+    @property
+    def task_id(self) -> TaskId:
+        """Raises `UsageError` if the name is invalid."""
+        return derive_task_id(self.cid, self.tag)
+
+    @property
+    def display_name(self) -> str:
+        """The name for a message, for example `'model' (tag v1)`."""
+        return format_task_name(self.cid, self.tag)
 
 
 class ListTasksRequest(Message, frozen=True, kw_only=True, tag="list_tasks"):
