@@ -11,6 +11,8 @@ from typing import TypeVar
 
 import trio
 
+from gossipcache.dht.membership.member import Member
+from gossipcache.dht.membership.service import MembershipService
 from gossipcache.dht.records.task_record import TaskRecord
 from gossipcache.errors import GossipcacheError, NotReady
 from gossipcache.model.config import ALL_ROLES
@@ -99,7 +101,7 @@ class SimCluster(Fleet):
         services = [self.node(machine.name).services.membership for machine in added]
         members = [service.me for service in services]
         for machine, service, join in zip(added, services, seeds, strict=True):
-            service.preload_members(members)
+            _preload_members(service, members)
             machine.config = replace(machine.config, join=join)
 
     @property
@@ -532,6 +534,17 @@ class SimCluster(Fleet):
             ),
             within_s,
         )
+
+
+def _preload_members(service: MembershipService, members: Sequence[Member]) -> None:
+    """Add live members directly, so that large simulations can skip the join phase."""
+    core = service._core
+    assert core is not None
+    core.table.bulk_add(members)
+    core.state.queue.discard(core.me.node_id)
+    service._ring_members = {member.node_id for member in core.table if member.is_on_ring}
+    service._is_ring_stale = True
+    service._notify_changed()
 
 
 async def _read_tree(cid: str, node: SimNode) -> tuple[bytes, bytes]:

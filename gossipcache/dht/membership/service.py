@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
@@ -370,15 +370,6 @@ class MembershipService:
         """Announce why this node cannot write its journal, or that it can again."""
         if self._core is not None and fault != self._core.me.disk_fault:
             self._update_profile(disk_fault=fault)
-
-    def preload_members(self, members: Sequence[Member]) -> None:
-        """Add live members directly, so that large simulations can skip the join phase."""
-        assert self._core is not None
-        self._core.table.bulk_add(members)
-        self._core.state.queue.discard(self._identity.node_id)
-        self._ring_members = {member.node_id for member in self._core.table if member.is_on_ring}
-        self._is_ring_stale = True
-        self._notify_changed()
 
     def update_address(self, address: Address, alternate_hosts: tuple[str, ...] = ()) -> None:
         """Announce this node's new addresses to the cluster."""
