@@ -275,8 +275,7 @@ class Node:
             result = await deleter.delete(request)
             if not request.local:
                 return result
-            task_id = request.task.task_id
-            return replace(result, unpinned=await self.services.pins.discard(task_id))
+            return replace(result, unpinned=await self.services.pins.discard(request.task.task_id))
 
     async def open_export(
         self,
