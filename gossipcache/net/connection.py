@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, Protocol, cast
+from typing import Any, Protocol, cast
 
 import trio
 from trio_websocket import ConnectionClosed, HandshakeError, WebSocketConnection
@@ -29,6 +29,7 @@ from gossipcache.net.interface import (
     Peer,
     PieceSink,
     SecureSession,
+    Side,
     Throttle,
     TransportSecurity,
 )
@@ -71,7 +72,6 @@ _CONNECTION_ERRORS = (
 )
 
 
-Side = Literal["dialler", "acceptor"]
 EnrollmentHandler = Callable[[ByteStream], Awaitable[None]]
 """Serves a joining node, which has no certificate yet."""
 

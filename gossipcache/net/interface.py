@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Protocol, TypeVar
+from typing import Literal, Protocol, TypeVar
 
 from gossipcache.auth.credentials import Credentials
 from gossipcache.auth.trust import NodeClaims
@@ -18,6 +18,7 @@ from gossipcache.protocol.signing import PublicKey
 from gossipcache.system.env import ByteStream
 from gossipcache.system.filesystem import DiskFile
 
+Side = Literal["dialler", "acceptor"]
 M = TypeVar("M", bound=Message)
 R = TypeVar("R", bound=Message)
 

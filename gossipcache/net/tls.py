@@ -13,7 +13,6 @@ import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Literal
 
 import trio
 from cachetools import LRUCache
@@ -24,7 +23,7 @@ from gossipcache.errors import ClusterMismatch, ProtocolError, UnsupportedVersio
 from gossipcache.model.ids import Address, NodeId
 from gossipcache.net.aead_stream import AeadStream
 from gossipcache.net.datagram_crypto import DatagramCipher
-from gossipcache.net.interface import SecureSession
+from gossipcache.net.interface import SecureSession, Side
 from gossipcache.net.websocket import WebSocketStream
 from gossipcache.protocol.messages.rpc import ConnectionPurpose
 from gossipcache.protocol.signing import Identity
@@ -32,7 +31,6 @@ from gossipcache.system.disk import create_memory_file
 from gossipcache.system.env import ByteStream, Env
 from gossipcache.system.tcp_stream import TcpStream
 
-Side = Literal["dialler", "acceptor"]
 _MAX_INCOMPATIBLE_NODES = 4096
 _INCOMPATIBLE_TTL_S = 600.0
 """A node that still runs tries to rejoin well within this time."""

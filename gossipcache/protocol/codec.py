@@ -31,6 +31,7 @@ MAX_RESPONSE_ROWS_BYTES = 56 * 1024
 """Size budget for the rows of a paginated response."""
 
 Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+PositiveCount = Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)]
 NodeIdBytes = Annotated[bytes, msgspec.Meta(min_length=NODE_ID_BYTES, max_length=NODE_ID_BYTES)]
 
 T = TypeVar("T")

@@ -30,10 +30,10 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from gossipcache.model.ids import MAX_CID_BYTES, MAX_TAG_BYTES
+from gossipcache.model.ids import MAX_CID_BYTES
 from gossipcache.protocol.codec import CompactRecord, Count, Message, NodeIdBytes
 from gossipcache.protocol.manifest import BlobIdBytes, TaskIdBytes
-from gossipcache.protocol.messages.records import MAX_HISTORY_ENTRIES, RecordRevision, TaskName
+from gossipcache.protocol.messages.records import MAX_HISTORY_ENTRIES, RecordRevision, Tag, TaskName
 from gossipcache.protocol.messages.schedule import ParentIds
 
 MAX_LISTED_TRANSFERS = 500
@@ -82,8 +82,6 @@ class ListChangesResponse(Message, frozen=True, kw_only=True, tag="changes_liste
 
 MAX_LISTED_TAGS = 8
 MAX_OFFLINE_COPIES = 8
-
-Tag = Annotated[str, Meta(max_length=MAX_TAG_BYTES)]
 
 
 class AvailabilityRequest(Message, frozen=True, kw_only=True, tag="ask_cause"):

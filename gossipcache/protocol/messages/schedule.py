@@ -44,7 +44,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from gossipcache.protocol.codec import CompactRecord, Count, Message, NodeIdBytes
+from gossipcache.protocol.codec import CompactRecord, Count, Message, NodeIdBytes, PositiveCount
 from gossipcache.protocol.manifest import (
     MAX_PIECES,
     BlobIdBytes,
@@ -231,7 +231,7 @@ MAX_PARENT_REPORTS = 64
 STRIPE_COUNT = 8
 """Cross-zone downloads are split into stripes. Piece `i` belongs to stripe `i % STRIPE_COUNT`."""
 
-SessionNumber = Annotated[int, Meta(ge=1, le=2**63 - 1)]
+SessionNumber = PositiveCount
 
 
 class PieceRun(CompactRecord, frozen=True):
