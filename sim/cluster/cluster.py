@@ -11,8 +11,6 @@ from typing import TypeVar
 
 import trio
 
-from gossipcache.dht.membership.member import Member
-from gossipcache.dht.membership.service import MembershipService
 from gossipcache.dht.records.task_record import TaskRecord
 from gossipcache.errors import GossipcacheError, NotReady
 from gossipcache.model.config import ALL_ROLES
@@ -37,6 +35,7 @@ from sim.cluster.history import Mutation
 from sim.cluster.light_transport import ARRIVED_PIECE_BYTES
 from sim.cluster.machine import DATA_DIR
 from sim.cluster.oracle import ExportOutput, TaskKey, Tree, write_tree
+from sim.cluster.preload import preload_members
 
 __all__ = ["EXPORT_TIMEOUT_S", "HOME", "PIECE_BYTES", "PORT", "SimCluster", "Violation"]
 
@@ -101,7 +100,7 @@ class SimCluster(Fleet):
         services = [self.node(machine.name).services.membership for machine in added]
         members = [service.me for service in services]
         for machine, service, join in zip(added, services, seeds, strict=True):
-            _preload_members(service, members)
+            preload_members(service, members)
             machine.config = replace(machine.config, join=join)
 
     @property
@@ -534,17 +533,6 @@ class SimCluster(Fleet):
             ),
             within_s,
         )
-
-
-def _preload_members(service: MembershipService, members: Sequence[Member]) -> None:
-    """Add live members directly, so that large simulations can skip the join phase."""
-    core = service._core
-    assert core is not None
-    core.table.bulk_add(members)
-    core.state.queue.discard(core.me.node_id)
-    service._ring_members = {member.node_id for member in core.table if member.is_on_ring}
-    service._is_ring_stale = True
-    service._notify_changed()
 
 
 async def _read_tree(cid: str, node: SimNode) -> tuple[bytes, bytes]:

@@ -15,9 +15,9 @@ from gossipcache.auth.trust import TrustStore, load_trust_store
 from gossipcache.errors import ClusterMismatch, DuplicateNodeKey, IntegrityError, NotPermitted
 from gossipcache.model.ids import Address, NodeId
 from gossipcache.net.connection import EnrollmentHandler
-from gossipcache.net.interface import Peer
+from gossipcache.net.interface import Peer, Side
 from gossipcache.net.pool import ConnectionManager
-from gossipcache.net.tls import Side, TlsSecurity
+from gossipcache.net.tls import TlsSecurity
 from gossipcache.protocol.codec import Message, decode, encode
 from gossipcache.protocol.messages.rpc import RUN_ID_BYTES, ConnectionPurpose, Hello
 from gossipcache.protocol.signing import Identity

@@ -6,7 +6,7 @@ import pytest
 
 from gossipcache.auth.credentials import Credentials
 from gossipcache.errors import ClusterMismatch, NodeUnreachable
-from gossipcache.net.tls import Side
+from gossipcache.net.interface import Side
 from gossipcache.protocol.signing import Identity
 from gossipcache.system.env import ByteStream
 from tests.fakes.authority import FakeCluster

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from bisect import bisect_left, insort
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from itertools import islice
 
 from gossipcache.dht.membership.member import DIGEST_BYTES, Member
@@ -108,26 +108,6 @@ class MemberTable:
             self.topology_version += 1
         else:
             self._move_between_id_lists(node, old, member)
-
-    def bulk_add(self, members: Sequence[Member]) -> None:
-        """Add previously unknown live members, skipping this node.
-
-        This is equivalent to calling `put` and `add_probe_target` for each, but ten times faster.
-        """
-        others = {member.node_id: member for member in members if member.node_id != self._own_id}
-        self._members.update(others)
-        self._sorted_ids = sorted(self._members)
-        schedulers = [node for node, member in others.items() if member.is_scheduler]
-        self._live_schedulers = sorted([*self._live_schedulers, *schedulers])
-        self.live_peers = sorted([*self.live_peers, *(others.keys() - schedulers)])
-        self.topology_version += 1
-        self._by_address.update(
-            (address, node) for node, member in others.items() for address in member.addresses
-        )
-        self._probe_order += schedulers
-        self._rng.shuffle(self._probe_order)
-        self._digest += sum(member.digest_term for member in others.values())
-        self._short_digest = None
 
     def remove(self, node: NodeId) -> None:
         """Remove a member. The member must not be live."""

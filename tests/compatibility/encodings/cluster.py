@@ -40,6 +40,7 @@ from gossipcache.protocol.versions import Dot
 from gossipcache.requests import TaskQuery
 from gossipcache.schedule.announced_set import AnnouncedSet
 from gossipcache.schedule.signing import sign_announcement, verify_announcement
+from sim.cluster.preload import bulk_add
 from tests.compatibility.encodings.sample import (
     ADDRESSES,
     ALICE,
@@ -153,7 +154,7 @@ def _read_member(data: bytes) -> list[Any]:
 def _describe_membership() -> dict[str, Any]:
     members = [_make_member(number) for number in range(9)]
     table = MemberTable(members[0], random.Random(0))
-    table.bulk_add(members)
+    bulk_add(table, members)
     table.put(members[1].with_state("suspect"))
     table.put(members[2].with_state("dead"))
     table.put(members[3].with_state("left"))

@@ -12,6 +12,7 @@ from gossipcache.dht.membership.absent import MAX_ABSENT_MEMBERS, AbsentMembers
 from gossipcache.dht.membership.member import Member
 from gossipcache.dht.membership.table import MemberTable
 from gossipcache.model.ids import Address
+from sim.cluster.preload import bulk_add
 from tests.dht.membership.harness import make_profile
 from tests.fakes.identities import identity
 
@@ -34,7 +35,7 @@ def count_dials(absent: AbsentMembers, scheduler_count: int = 1) -> Counter[Addr
     """Count the dials of all schedulers in `ROUND_COUNT` rounds. They are numbered from 0."""
     rng = random.Random(1)
     table = MemberTable(make_member(0), rng)
-    table.bulk_add([make_member(number) for number in range(scheduler_count)])
+    bulk_add(table, [make_member(number) for number in range(scheduler_count)])
     dials = Counter[Address]()
     for _ in range(ROUND_COUNT * scheduler_count):
         dials.update(absent.choose_addresses(table, rng))

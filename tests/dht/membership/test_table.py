@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from gossipcache.dht.membership.member import Member
 from gossipcache.dht.membership.table import MemberTable
+from sim.cluster.preload import bulk_add
 from tests.dht.membership.harness import make_profile
 from tests.fakes.identities import identity
 
@@ -27,7 +28,7 @@ def make_table_with_puts(members: list[Member]) -> MemberTable:
 
 def test_bulk_add_matches_individual_puts() -> None:
     filled, put = make_table(), make_table_with_puts(MEMBERS[1:])
-    filled.bulk_add(MEMBERS)
+    bulk_add(filled, MEMBERS)
     assert list(filled) == list(put) == sorted(MEMBERS, key=lambda member: member.node_id)
     assert filled.digest() == put.digest()
     assert filled.live_count == put.live_count == 12
@@ -38,7 +39,7 @@ def test_bulk_add_matches_individual_puts() -> None:
 
 def test_each_live_member_is_probed_once_per_rotation() -> None:
     filled = make_table()
-    filled.bulk_add(MEMBERS)
+    bulk_add(filled, MEMBERS)
     probed = [filled.next_probe_target() for _ in range(11)]
     assert {member.name for member in probed if member} == {one.name for one in MEMBERS[1:]}
     rotations = [[filled.next_probe_target() for _ in range(11)] for _ in range(2)]
@@ -47,7 +48,7 @@ def test_each_live_member_is_probed_once_per_rotation() -> None:
 
 def test_get_successor_skips_dead_members() -> None:
     members_table = make_table()
-    members_table.bulk_add(MEMBERS)
+    bulk_add(members_table, MEMBERS)
     others = sorted(
         MEMBERS[1:], key=lambda one: (one.node_id < members_table.me.node_id, one.node_id)
     )
