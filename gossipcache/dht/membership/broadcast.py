@@ -5,6 +5,7 @@ from __future__ import annotations
 import heapq
 import math
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from gossipcache.dht.membership.effects import SendDatagram, SwimEffect
 from gossipcache.dht.membership.member import Member
@@ -45,20 +46,16 @@ def max_encoded_size(item: Signed | Accusation) -> int:
     return ACCUSATION_BYTES
 
 
+@dataclass(slots=True, eq=False)
 class _QueuedUpdate:
-    __slots__ = ("echoes", "item", "order", "replaced", "size", "slot", "subject", "transmits")
-
-    def __init__(
-        self, subject: NodeId, slot: bytes, item: Signed | Accusation, size: int, order: int
-    ) -> None:
-        self.subject = subject
-        self.slot = slot
-        self.item = item
-        self.size = size
-        self.order = order
-        self.transmits = 0
-        self.echoes = 0
-        self.replaced = False
+    subject: NodeId
+    slot: bytes
+    item: Signed | Accusation
+    size: int
+    order: int
+    transmits: int = 0
+    echoes: int = 0
+    replaced: bool = False
 
 
 class BroadcastQueue:
