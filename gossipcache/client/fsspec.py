@@ -654,7 +654,9 @@ class _CompressedWriter(io.BufferedIOBase):
         self._file.close()
 
     def __del__(self) -> None:
-        """Do not close the file, which would publish it although it may be incomplete."""
+        # The base class would close the file, and so publish it although it may be incomplete.
+        self._dealloc_warn(self)
+        self._compressor.close()
 
 
 class _FileWriter(EntryWriter):
