@@ -98,6 +98,11 @@ class Store:
         with self._catalog.lock:
             self._catalog.flush()
 
+    def has_refused_writes(self) -> bool:
+        """Return `Catalog.has_unsaved_changes`, once no write is in progress."""
+        with self._catalog.lock:
+            return self._catalog.has_unsaved_changes
+
     def close(self) -> None:
         with self._catalog.lock:
             self.garbage.collect()
