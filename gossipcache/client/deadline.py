@@ -19,7 +19,7 @@ class Deadline:
     """The time `timeout_s` from now. None means never, and 0 or less means now, as in Trio.
 
     Attributes:
-        is_paused: Whether there is a limit, but `pause` has lifted it.
+        paused_s: The time that was left when `pause` lifted the limit, or else infinity.
     """
 
     def __init__(self, timeout_s: float | None = None) -> None:
@@ -29,7 +29,7 @@ class Deadline:
             raise UsageError("invalid timeout_s: nan", "pass a number of seconds, or None")
         # The node takes no longer timeouts. `float` also converts the scalars of NumPy.
         self._timeout_s = math.inf if timeout_s > MAX_TIMEOUT_S else float(timeout_s)
-        self.is_paused = False
+        self.paused_s = math.inf
         self.restart()
 
     def restart(self) -> None:
@@ -60,13 +60,13 @@ class Deadline:
 
     @contextmanager
     def pause(self) -> Iterator[None]:
-        """Do not count the time that the block takes. A node that hangs still ends a wait."""
+        """Do not count the time that the block takes. Only a node that hangs spends the rest."""
         timeout_s, elapsed_s = self._timeout_s, self.elapsed_s
-        self._timeout_s, self.is_paused = math.inf, timeout_s < math.inf
+        self._timeout_s, self.paused_s = math.inf, timeout_s - elapsed_s
         try:
             yield
         finally:
-            self._timeout_s, self.is_paused = timeout_s, False
+            self._timeout_s, self.paused_s = timeout_s, math.inf
             self._started_at = time.monotonic() - elapsed_s
 
 
@@ -80,7 +80,7 @@ class ResponseDeadline:
 
     Attributes:
         was_queued: Whether the node has said that the request has to wait its turn.
-        ends_on_hang: Whether the wait has no limit only for as long as the node works.
+        max_hang_s: For how long the node may hang, although the call's deadline is paused.
     """
 
     def __init__(self, call: Deadline, limit_s: float | None = None, grace_s: float = 0.0) -> None:
@@ -89,7 +89,7 @@ class ResponseDeadline:
         self._grace_s = grace_s
         self._limit = Deadline(limit_s)
         self.was_queued = False
-        self.ends_on_hang = call.is_paused
+        self.max_hang_s = call.paused_s
 
     @property
     def remaining_s(self) -> float:

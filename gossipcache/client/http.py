@@ -365,7 +365,7 @@ class _SocketStream(io.RawIOBase):
     def limit_waits(self, deadline: ResponseDeadline) -> None:
         self.deadline = deadline
         # A blocking socket sends a large buffer in one system call, without the interpreter's lock.
-        self._socket.setblocking(deadline.remaining_s == math.inf and not deadline.ends_on_hang)
+        self._socket.setblocking(min(deadline.remaining_s, deadline.max_hang_s) == math.inf)
 
     def readable(self) -> bool:
         return True
@@ -415,16 +415,15 @@ class _SocketStream(io.RawIOBase):
             raise OSError(errno.EBADF, "the connection belongs to the parent process")
         poller = select.poll()
         poller.register(self._socket, event)
-        deadline, has_warned = self.deadline, False
+        deadline, has_warned, started_at = self.deadline, False, time.monotonic()
         while not poller.poll(1000 * max(0, min(deadline.remaining_s, HEALTH_CHECK_INTERVAL_S))):
             remaining_s = deadline.remaining_s
             if remaining_s <= 0 and (deadline.was_queued or self._has_unread_notice()):
                 raise make_queue_timeout_error()
-            is_checked = remaining_s > MIN_CHECKED_WAIT_S and not has_warned
-            is_hung = is_checked and _is_node_hung(self._home)
-            if remaining_s <= 0 or (is_hung and deadline.ends_on_hang):
+            has_hung_too_long = has_warned and time.monotonic() - started_at > deadline.max_hang_s
+            if remaining_s <= 0 or has_hung_too_long:
                 raise TimedOut("timed out waiting for the node to respond", HUNG_NODE_HINT)
-            if is_hung:
+            if remaining_s > MIN_CHECKED_WAIT_S and not has_warned and _is_node_hung(self._home):
                 _warn_about_hang(self._home)
                 has_warned = True
             if deadline.was_queued and self._home.path in _hung_homes:

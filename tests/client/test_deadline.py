@@ -27,6 +27,7 @@ from gossipcache.home.directory import Home
 from gossipcache.home.file_lock import FileLock
 from gossipcache.model.results import ImportResult, ProgressCallback
 from gossipcache.node.fetch.replication_queue import ReplicationQueue
+from gossipcache.node.names.publisher import Publication, Publisher
 from gossipcache.node.node import Node
 from gossipcache.requests import ImportRequest, TaskQuery
 from gossipcache.testing import cluster
@@ -64,6 +65,7 @@ def test_get_or_create_publishes_result_when_import_outlasts_timeout(
     assert checkout.read_text() == "costly"
 
 
+@pytest.mark.slow
 def test_get_or_create_keeps_its_result_when_import_stands_still(
     cache: Cache, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -76,7 +78,7 @@ def test_get_or_create_keeps_its_result_when_import_stands_still(
     cache.import_bytes(b"", "other")
     monkeypatch.setattr(once, "MAX_STALL_S", 0.2)
     monkeypatch.setattr(Node, "import_file", stand_still)
-    checkout = cache.get_or_create("x", lambda path: path.write_text("costly"), timeout_s=LIMIT_S)
+    checkout = cache.get_or_create("x", lambda path: path.write_text("costly"), timeout_s=3.0)
     cache.get("other")  # This prunes the checkouts of deleted names.
     assert checkout.read_text() == "costly"
     assert "private" in caplog.text
@@ -97,6 +99,51 @@ def test_get_or_create_ends_when_node_freezes_before_import(
         checkout = node.get_or_create("x", create, timeout_s=3.0)
         assert (checkout / "file").stat().st_size == 8 * MIB
     assert "private" in caplog.text
+
+
+@pytest.mark.slow
+def test_get_or_create_publishes_result_when_node_recovers_within_timeout(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def create(path: Path) -> None:
+        path.write_text("costly")
+        frozen.enter_context(freeze(node))
+        Timer(3.0, frozen.close).start()
+
+    monkeypatch.setattr(http, "HEALTH_CHECK_INTERVAL_S", 0.5)
+    with cluster(1) as (node,), ExitStack() as frozen:
+        assert node.get_or_create("x", create, timeout_s=LIMIT_S) == node.get("x")
+
+
+@pytest.mark.slow
+def test_get_or_create_does_not_wait_for_copies_beyond_timeout(
+    cache: Cache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def wait_for_ever(_self: Publisher, items: list[Publication], _tracker: object) -> None:
+        if any(item.manifest.cid == "x" for item in items):
+            await trio.sleep_forever()
+
+    monkeypatch.setattr(Publisher, "complete_copies", wait_for_ever)
+    checkout = cache.get_or_create("x", lambda path: path.write_text("x"), copies=2, timeout_s=2.0)
+    assert checkout == cache.get("x")
+
+
+@pytest.mark.slow
+def test_move_keeps_source_when_holder_has_not_taken_new_name_in_time(
+    daemon: EmbeddedDaemon, cache: Cache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def ignore(*_arguments: object) -> None:
+        await trio.sleep_forever()
+
+    cache.import_bytes(b"data", "old")
+    monkeypatch.setattr(ReplicationQueue, "_handle_replicate", ignore)
+    daemon.add_peer().cache.read("old")
+    while len(cache.stat("old").holders) < 2:
+        time.sleep(0.1)
+    with pytest.raises(TimedOut):
+        cache.move("old", "new", timeout_s=2.0)
+    assert cache.exists("old")
+    cache.copy("old", "other", timeout_s=4.0)
 
 
 @pytest.mark.slow
