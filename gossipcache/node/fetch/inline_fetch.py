@@ -172,13 +172,14 @@ class InlineFetcher:
         """Respond with as many of the blobs as fit in a message, within the upload limits."""
         limits, metrics = self.limits, self.metrics
         page = self._select_page(request)
-        stored = [item for _, item in page if item is not None and not needs_parts(item)]
+        stored = [reference for _, reference in page if reference is not None]
+        sent_whole = [reference for reference in stored if not needs_parts(reference)]
         found: dict[BlobId, bytes] = {}
-        if stored:
+        if sent_whole:
             async with limits.upload_slot(peer.node_id):
-                page_bytes = sum(reference.size for reference in stored)
+                page_bytes = sum(reference.size for reference in sent_whole)
                 await limits.throttle(limits.upload, page_bytes)
-                found = await self.env.workers.run(lambda: self.read_small_blobs(stored))
+                found = await self.env.workers.run(lambda: self.read_small_blobs(sent_whole))
             size = sum(map(len, found.values()))
             metrics.inline_sent_bytes.inc(size)
             metrics.sent.add(size)

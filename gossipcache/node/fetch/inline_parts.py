@@ -68,7 +68,7 @@ class InlinePartClient:
 
         Raises `Busy` if a download could be faster, or else the error of the first failed part.
         """
-        holder, is_slow, has_started = source.holder, self._transport.round_trips.is_slow, False
+        holder, has_started = source.holder, False
         window = self._windows.setdefault(holder, trio.CapacityLimiter(MIN_WINDOW_PARTS))
 
         async def fetch_part(offset: int) -> bytes:
@@ -77,7 +77,7 @@ class InlinePartClient:
                 if self._windows.get(holder) is not window:
                     raise NodeUnreachable("an earlier request for a part has failed")
                 # A transfer that has started goes on, or its first parts would be sent twice.
-                if not has_started and is_slow(holder) and not all(map(is_slow, source.others)):
+                if not has_started and self._has_faster_holder(source):
                     raise Busy("another holder may be faster")
                 has_started = True
                 part_bytes = min(size - offset, MAX_INLINE_CONTENT_BYTES)
@@ -95,6 +95,10 @@ class InlinePartClient:
             self._window_drained.set()
             self._window_drained = trio.Event()
         return b"".join(parts)
+
+    def _has_faster_holder(self, source: PartSource) -> bool:
+        is_slow = self._transport.round_trips.is_slow
+        return is_slow(source.holder) and not all(map(is_slow, source.others))
 
     async def _send_request(
         self, holder: NodeId, request: InlinePartRequest, window: trio.CapacityLimiter
