@@ -9,9 +9,12 @@ import trio
 
 from gossipcache.errors import EntryNotFound
 from gossipcache.model.results import UsageRow
+from gossipcache.node.commands import mirrored
 from gossipcache.requests import DeleteRequest, PinRequest, TaskQuery
 from sim.cluster.client import SimNode
 from sim.cluster.machine import ClockError
+from sim.faults.injection.injector import FaultInjector
+from sim.faults.process import Pause
 from tests.gateway.huggingface.test_mirror import (
     CID,
     DAY_S,
@@ -78,6 +81,31 @@ def test_mirrored_model_is_one_row_until_deleted(run_mirror: ScenarioRunner) -> 
     async def test(scenario: MirrorScenario) -> None:
         await download_model(scenario, SCHEDULER)
         await scenario.cluster.world.run_on_node(OTHER_SCHEDULER, check)
+        assert await list_rows(scenario, SCHEDULER) == []
+
+    run_mirror(test)
+
+
+@pytest.mark.slow
+def test_delete_removes_whole_model_when_holder_has_just_gone_to_sleep(
+    run_mirror: ScenarioRunner, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(mirrored, "MAX_CONCURRENT_MEMBERS", 1)  # As if it had many files.
+
+    async def delete(node: SimNode) -> None:
+        request = DeleteRequest(TaskQuery(CID), timeout_s=3.0)
+        with trio.fail_after(request.timeout_s + 1):
+            result = await node.delete(request, or_mirrored=True)
+        assert {copy.name: copy.dropped for copy in result.copies} == {SCHEDULER: True, PEER: False}
+        assert await node.list_mirrored("") == ()
+
+    async def test(scenario: MirrorScenario) -> None:
+        world = scenario.cluster.world
+        await download_model(scenario, SCHEDULER)
+        await download_model(scenario, PEER)
+        await trio.sleep(5.0)  # Let the replicas learn of both copies.
+        await FaultInjector(world).inject(Pause(node=PEER, for_s=60.0))
+        await world.run_on_node(OTHER_SCHEDULER, delete)
         assert await list_rows(scenario, SCHEDULER) == []
 
     run_mirror(test)
