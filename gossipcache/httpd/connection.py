@@ -225,11 +225,11 @@ class ServerConnection:
         self._is_sending = False
         self._unauthenticated = unauthenticated
         self.fds: list[int] = []
+        """The descriptors of the next request."""
         self.has_lost_fds = False
         """Whether the kernel has dropped the next request's descriptors; see unix(7)."""
         self.max_fds = 1
         """How many descriptors a request may carry. The others are closed."""
-        """The next request's descriptor. We keep at most one, so a client cannot exhaust them."""
         self._h11 = _new_h11_connection()
         self.is_reading_raw_body = False
         """Whether `iter_raw_body` has started but not finished reading a body."""

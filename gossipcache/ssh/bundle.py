@@ -33,7 +33,7 @@ from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from types import ModuleType
 
-from gossipcache.errors import UnsupportedVersion
+from gossipcache.errors import UnsupportedVersion, explain_process_limits
 from gossipcache.model.version import __version__
 from gossipcache.ssh.shell import read_script
 from gossipcache.system.build import NUMPY_SIZES, RUNTIME_SIZES
@@ -261,13 +261,14 @@ def _list_dependencies() -> list[importlib.metadata.Distribution]:
 def _find_libraries(paths: Mapping[str, Path]) -> tuple[dict[str, Path], list[Path]]:
     """Return the further libraries that `paths` need, and the directories that they name."""
     binaries = [path for name, path in paths.items() if name.endswith((".so", "libexec/python"))]
-    report = subprocess.run(
-        ["ldd", *binaries],
-        env=os.environ | {"LD_DEBUG": "libs"},
-        capture_output=True,
-        errors="surrogateescape",
-        check=False,
-    )
+    with explain_process_limits():
+        report = subprocess.run(
+            ["ldd", *binaries],
+            env=os.environ | {"LD_DEBUG": "libs"},
+            capture_output=True,
+            errors="surrogateescape",
+            check=False,
+        )
     # Wheels bring libraries of their own.
     packed = {path.resolve() for path in paths.values() if ".so" in path.name}
     libraries = {}

@@ -10,7 +10,7 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
-from gossipcache.errors import UsageError
+from gossipcache.errors import UsageError, explain_process_limits
 
 _HOST_PATTERN = r"(\w[\w.@-]*@)?[\w:][\w.:%-]*"
 """ssh passes a host to a shell for `ProxyCommand`, and would take a leading dash for an option."""
@@ -194,6 +194,7 @@ def list_slurm_hosts() -> list[str]:
         raise UsageError("cannot list the job's nodes: SLURM_JOB_NODELIST is not set", hint)
     try:
         command = ["scontrol", "show", "hostnames", node_list]
-        return subprocess.check_output(command, text=True).split()
+        with explain_process_limits():
+            return subprocess.check_output(command, text=True).split()
     except (OSError, subprocess.CalledProcessError) as error:
         raise UsageError(f"cannot list the job's nodes: {error}", hint) from error

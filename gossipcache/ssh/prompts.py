@@ -21,6 +21,7 @@ from typing import BinaryIO
 
 import trio
 
+from gossipcache.errors import explain_process_limits
 from gossipcache.ssh.launcher import Launcher
 
 DisplayFactory = Callable[[], AbstractContextManager[object]]
@@ -97,7 +98,7 @@ async def log_in_with_prompts(launcher: Launcher, host: str) -> bool:
 
 async def _start_master(launcher: Launcher, host: str) -> None:
     command, socket = launcher.prepare_master(host)
-    with _open_terminal() as terminal:
+    with _open_terminal() as terminal, explain_process_limits():
         # Some prompts do not name the host, and others have only its address.
         terminal.write(f"logging in to {host}\n".encode())
         # The instructions for a second factor go to stderr, even if ours is redirected.

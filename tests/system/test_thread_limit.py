@@ -17,6 +17,8 @@ from trio.testing import MockClock
 from gossipcache import AsyncCache
 from gossipcache.errors import GossipcacheError, explain_process_limits
 from gossipcache.httpd.connection import close_in_thread
+from gossipcache.sending.sender import cluster
+from gossipcache.ssh.destinations import list_slurm_hosts
 from gossipcache.ssh.failures import raise_first_failure
 from gossipcache.system.bug_report import convert_exception
 from gossipcache.system.real_env import ThreadSerialWorker, ThreadWorkerPool
@@ -113,3 +115,16 @@ def test_refused_process_names_limit(code: int, limit: str) -> None:
         raise OSError(code, "refused")
     with pytest.raises(FileNotFoundError), explain_process_limits():
         raise OSError(errno.ENOENT, "no such program")
+
+
+def test_send_names_limit_and_leaves_nothing_when_no_process_can_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SLURM_JOB_NODELIST", "gpu[1-2]")
+    monkeypatch.setattr(cluster, "get_scratch_directory", lambda: str(tmp_path))
+    with patch("subprocess.Popen", side_effect=OSError(errno.EAGAIN, "refused")):
+        with pytest.raises(GossipcacheError, match="ulimit -u"):
+            list_slurm_hosts()
+        with pytest.raises(GossipcacheError, match="ulimit -u"), cluster._create_scratch_home():
+            pass
+    assert not list(tmp_path.iterdir())

@@ -16,6 +16,7 @@ from pathlib import PurePath
 from gossipcache.auth import trust
 from gossipcache.auth.credentials import Credentials, encode_credentials
 from gossipcache.client.export.fetching import get_scratch_directory
+from gossipcache.errors import explain_process_limits
 from gossipcache.model.ids import INVITE_ID_BYTES, derive_node_id
 from gossipcache.node.node import Node
 from gossipcache.protocol.signing import Identity
@@ -106,7 +107,13 @@ async def run_temporary_cluster(port: int, options: FeedOptions) -> AsyncIterato
 @contextmanager
 def _create_scratch_home() -> Iterator[PurePath]:
     """Provide a directory that a child removes when its pipe closes, even after a SIGKILL."""
-    path = tempfile.mkdtemp(prefix="gossipcache-send-", dir=get_scratch_directory())
-    command = ["sh", "-c", 'read _; rm -rf -- "$0"', path]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True):
-        yield PurePath(path)
+    parent = get_scratch_directory()
+    # If the child cannot start, we remove the directory ourselves.
+    with tempfile.TemporaryDirectory(
+        prefix="gossipcache-send-", dir=parent, ignore_cleanup_errors=True
+    ) as path:
+        command = ["sh", "-c", 'read _; rm -rf -- "$0"', path]
+        with explain_process_limits():
+            remover = subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True)
+        with remover:
+            yield PurePath(path)
