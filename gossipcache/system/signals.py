@@ -41,6 +41,9 @@ def run_interruptibly(work: Callable[[], Awaitable[R]]) -> R:
     try:
         return trio.run(_run_until_signal, work, clock=_AwakeClock())
     except BaseExceptionGroup as group:
+        # Ctrl-C also kills our children, so a task may fail in the same moment.
+        if group.subgroup(KeyboardInterrupt):
+            raise KeyboardInterrupt from None
         raise unwrap_single_error(group) from None
 
 
