@@ -18,9 +18,8 @@ import trio
 
 from gossipcache.errors import GossipcacheError, UsageError
 from gossipcache.httpd.connection import Headers, ServerConnection, build_response_head, close_fds
-from gossipcache.httpd.socket_table import ROOT_UID
 from gossipcache.model.warnings import WARNING_HEADER
-from gossipcache.system.filesystem import Buffer
+from gossipcache.system.filesystem import ROOT_UID, Buffer
 from gossipcache.system.work_queue import Job
 
 MAX_REQUEST_TARGET_BYTES = 16 * 1024

@@ -30,10 +30,10 @@ from gossipcache.httpd.connection import (
 )
 from gossipcache.httpd.exchange import Exchange, parse_request
 from gossipcache.httpd.ndjson import encode_error_line
-from gossipcache.httpd.socket_table import ROOT_UID
 from gossipcache.system.bug_report import convert_exception
 from gossipcache.system.concurrency import leaf_exceptions
 from gossipcache.system.fd_passing import MAX_FDS, get_peer_uid
+from gossipcache.system.filesystem import ROOT_UID
 from gossipcache.system.fork_safety import close_in_forked_children
 
 MAX_CONNECTIONS = 256

@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from gossipcache.model.ids import Address
+from gossipcache.system.filesystem import ROOT_UID
 
 TABLE_DIRECTORY = Path("/proc/net")
 MAX_READ_ATTEMPTS = 3
 """The kernel produces a table page by page, and can skip a row if other sockets close meanwhile."""
-ROOT_UID = 0
 _ESTABLISHED = "01"
 
 
