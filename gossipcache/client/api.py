@@ -555,7 +555,7 @@ class ControlClient:
             raise explain_missing_node(self.home) from error
         except PermissionError as error:
             raise NotPermitted(
-                f"the home directory {self.home.path} belongs to another user",
+                f"cannot reach the node in {self.home.path}: {error.strerror}",
                 "use `home` to choose a directory that you own",
             ) from error
         except OSError as error:

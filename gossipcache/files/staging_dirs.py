@@ -7,7 +7,6 @@ behind, a later export to the same directory removes it.
 
 from __future__ import annotations
 
-import errno
 from contextlib import closing, suppress
 from zlib import crc32
 
@@ -15,13 +14,12 @@ from gossipcache.errors import GossipcacheError, NoSpace, NotPermitted
 from gossipcache.files.dir_handles import DirHandleCache, PathParts
 from gossipcache.files.output_options import OutputOptions
 from gossipcache.files.reserved_names import is_staging_dir_name, staging_dir_name
-from gossipcache.system.filesystem import DirHandle, DiskFile
+from gossipcache.system.filesystem import WRITE_REFUSED_ERRNOS, DirHandle, DiskFile
 
 STAGED_ENTRY_PREFIX = "staged-"
 _STALE_STAGING_AGE_NS = 86400 * 10**9
 _ALWAYS_SCAN_MAX_DIR_BYTES = 64 * 1024
 """Directories up to this `st_size` (a few thousand files) are always scanned for stale entries."""
-_PERMISSION_ERRNOS = frozenset((errno.EACCES, errno.EPERM, errno.EROFS))
 
 
 class StagingDirs:
@@ -59,7 +57,7 @@ class StagingDirs:
                 if not parent and file_stat is not None:
                     _remove_stale_staging_dirs(self._dirs.open(()), file_stat.mtime_ns, self.name)
             except OSError as error:
-                if error.errno not in _PERMISSION_ERRNOS:
+                if error.errno not in WRITE_REFUSED_ERRNOS:
                     raise
                 raise self._make_read_only_error(parent, str(error.strerror)) from error
         return self._dirs.open(parts)

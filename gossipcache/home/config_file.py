@@ -76,12 +76,14 @@ def _edit_toml(text: str, changes: Mapping[str, object]) -> str:
 
 
 def _replace_file(path: Path, text: str) -> None:
+    from gossipcache.system.disk import has_access  # Most commands only read the file.
+
     target = resolve_symlinks(path)  # Preserve a symlink, such as one into a dotfiles repo.
     mode = stat.S_IMODE(target.stat().st_mode) if is_present(target) else None
     # rename(2) would replace a read-only file, so check the permissions explicitly.
-    if mode is not None and not (mode & 0o222 and os.access(target, os.W_OK)):
+    if mode is not None and not (mode & 0o222 and has_access(target, os.W_OK)):
         raise NotPermitted(
-            f"cannot write {path}: it is read-only",
+            f"cannot write {path}: permission denied",
             "make it writable, or change the setting in the tool that manages the file",
         )
     write_private_file(target, text.encode())

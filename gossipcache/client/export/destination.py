@@ -7,6 +7,7 @@ import stat
 from contextlib import suppress
 
 from gossipcache.errors import Conflict, NotPermitted, UsageError
+from gossipcache.system.disk import has_access
 from gossipcache.system.paths import is_dir, is_present
 
 _MAX_SYMLINK_DEPTH = 40
@@ -84,7 +85,7 @@ def check_destination(path: str, *, overwrite: bool) -> None:
             f"{path} already exists",
             "add `overwrite=True` to replace it, or choose a different path",
         )
-    if not os.access(directory, os.W_OK | os.X_OK, effective_ids=True):
+    if not has_access(directory, os.W_OK | os.X_OK):
         raise NotPermitted(
             f"cannot write to {directory}: permission denied",
             "check the directory's owner and mode, or choose a different output path",
