@@ -255,7 +255,7 @@ class TrustStore:
 
 
 def _claims_from_admission(admission: Admission, key: PublicKey) -> NodeClaims:
-    return NodeClaims(NodeId(admission.node_id), frozenset(admission.roles), admission.invite, key)
+    return NodeClaims(admission.node_id, frozenset(admission.roles), admission.invite, key)
 
 
 # Certificates

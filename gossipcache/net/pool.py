@@ -599,7 +599,7 @@ class ConnectionManager:
         self, peer: Peer, message: ReverseDialRequest
     ) -> ReverseDialResponse:
         addresses = self.members.list_addresses(peer.node_id)
-        rpc = self._find_open_connection(NodeId(message.node))
+        rpc = self._find_open_connection(message.node)
         if not addresses or rpc is None:
             raise NodeUnreachable("target node is not connected to this scheduler")
         self._check_dial_limit(peer.node_id)
@@ -631,7 +631,7 @@ class ConnectionManager:
         if "scheduler" not in peer.roles:
             raise NotPermitted("only a scheduler can forward a reverse dial request")
         addresses = tuple(Address(host, message.port) for host in message.hosts)
-        await self._dial_or_join_pending(addresses, NodeId(message.node))
+        await self._dial_or_join_pending(addresses, message.node)
 
     async def _open_reverse_channel(self, node: NodeId) -> WebSocketPieceChannel:
         """Ask `node` to open a piece channel to us, and wait for it."""

@@ -19,7 +19,7 @@ import cbor2
 import msgspec
 
 from gossipcache.errors import EncodeError, ProtocolError
-from gossipcache.model.ids import NODE_ID_BYTES
+from gossipcache.model.ids import NODE_ID_BYTES, NodeId
 
 MIN_PROTOCOL_VERSION = 1
 MAX_PROTOCOL_VERSION = 1
@@ -32,7 +32,7 @@ MAX_RESPONSE_ROWS_BYTES = 56 * 1024
 
 Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 PositiveCount = Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)]
-NodeIdBytes = Annotated[bytes, msgspec.Meta(min_length=NODE_ID_BYTES, max_length=NODE_ID_BYTES)]
+NodeIdBytes = Annotated[NodeId, msgspec.Meta(min_length=NODE_ID_BYTES, max_length=NODE_ID_BYTES)]
 
 T = TypeVar("T")
 

@@ -44,7 +44,7 @@ class AnnouncedSet:
 
     def put(self, entry: AnnouncedTask) -> None:
         """Add or replace the entry for a task."""
-        task_id = TaskId(entry.task_id)
+        task_id = entry.task_id
         self.remove(task_id)
         self._entries[task_id] = entry
         self._hash_sum += _hash_entry(entry)

@@ -109,7 +109,7 @@ class Announcer:
         New and completed tasks are sent immediately. Progress updates are coalesced for
         `PROGRESS_INTERVAL_S`.
         """
-        task_id = TaskId(entry.task_id)
+        task_id = entry.task_id
         previous = self._local_tasks.get(task_id)
         if entry == previous:
             return
@@ -194,13 +194,13 @@ class Announcer:
         for held in batch.held:
             queue.announced.put(held)
         for task_id in (*batch.withdrawn, *response.refused):
-            queue.announced.remove(TaskId(task_id))
+            queue.announced.remove(task_id)
         needs_retry = {*response.refused, *response.unknown}
         for held in batch.held:
             if held.task_id in needs_retry:
-                queue.schedule_retry(TaskId(held.task_id), now, self._random_jitter())
+                queue.schedule_retry(held.task_id, now, self._random_jitter())
             else:
-                queue.rejections.pop(TaskId(held.task_id), None)
+                queue.rejections.pop(held.task_id, None)
         return self._filter_same_version(queue, response.unknown)
 
     def _on_heartbeat_response(
@@ -212,11 +212,11 @@ class Announcer:
             queue.resync(self._list_assigned(replica))
 
     def _filter_same_version(
-        self, queue: AnnounceQueue, task_ids: Iterable[bytes]
+        self, queue: AnnounceQueue, task_ids: Iterable[TaskId]
     ) -> tuple[TaskId, ...]:
         """Return the local tasks that still have the version that the replica responded to."""
         unchanged = []
-        for task_id in map(TaskId, task_ids):
+        for task_id in task_ids:
             held, announced = self._local_tasks.get(task_id), queue.announced.get(task_id)
             if held is not None and announced is not None and announced.version == held.version:
                 unchanged.append(task_id)
@@ -428,7 +428,7 @@ class AnnounceQueue:
         """Put the tasks of a failed batch back at the front of the queue."""
         self.needs_reset = self.needs_reset or batch.fresh
         task_ids = (*(held.task_id for held in batch.held), *batch.withdrawn)
-        self.ready = {TaskId(task_id): None for task_id in task_ids} | self.ready
+        self.ready = dict.fromkeys(task_ids) | self.ready
 
     def resync(self, assigned: dict[TaskId, None]) -> None:
         """Queue every task again, because the replica's copy of our set is out of sync."""

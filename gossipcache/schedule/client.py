@@ -232,7 +232,7 @@ class SchedulerClient:
                 )
             except GossipcacheError:
                 return
-            query_all(NodeId(node_id) for node_id in response.replicas)
+            query_all(response.replicas)
             if response.replicas:
                 return
             response_count += 1
@@ -266,7 +266,7 @@ class SchedulerClient:
         omitted. The timeout applies to each request. For `only_counted`, see `CopiesRequest`.
         """
         replicas = {task_id: self._get_replicas(task_id) for task_id in task_ids}
-        rows: dict[TaskId, list[tuple[bytes, ...]]] = {}
+        rows: dict[TaskId, list[tuple[NodeId, ...]]] = {}
         without_quorum = set(replicas)
 
         async def query_batch(replica: NodeId, batch: Sequence[TaskId]) -> int:
@@ -289,10 +289,10 @@ class SchedulerClient:
             task_id: self._merge_copies(rows[task_id]) for task_id in replicas if task_id in rows
         }
 
-    def _merge_copies(self, rows: Sequence[tuple[bytes, ...]]) -> list[NodeId]:
+    def _merge_copies(self, rows: Sequence[tuple[NodeId, ...]]) -> list[NodeId]:
         # The head of each row goes first, because it may be the publisher.
         ranked = [row[0] for row in rows if row] + sorted(node for row in rows for node in row)
-        alive = [node for node in map(NodeId, dict.fromkeys(ranked)) if self._is_alive(node)]
+        alive = [node for node in dict.fromkeys(ranked) if self._is_alive(node)]
         return sorted(alive[: max(MIN_COPIES_LIMIT, *map(len, rows))])
 
     async def _query_in_batches(
@@ -346,7 +346,7 @@ class SchedulerClient:
                 response = await self._transport.request(
                     replica, request, SampleTasksResponse, timeout_s
                 )
-                sampled.extend(map(TaskId, response.task_ids))
+                sampled.extend(response.task_ids)
                 totals.append(response.total)
                 _shorten_deadline(nursery.cancel_scope, SLOW_REPLICA_WAIT_S)
 
@@ -427,7 +427,7 @@ class SchedulerClient:
 def _merge_holders(found: dict[NodeId, HolderInfo], response: HoldersResponse) -> None:
     """Add a replica's holders to `found`. If replicas disagree, the most progress counts."""
     for entry in response.holders:
-        info = HolderInfo(NodeId(entry.node_id), entry.pieces, entry.complete)
+        info = HolderInfo(entry.node_id, entry.pieces, entry.complete)
         known = found.get(info.node_id)
         if known is None or (known.complete, known.pieces) < (info.complete, info.pieces):
             found[info.node_id] = info

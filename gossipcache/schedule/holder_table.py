@@ -89,7 +89,7 @@ class HolderTable:
             self._remove_node(sender)
         holder = self._refresh_holder(sender, now)
         for task_id in batch.withdrawn:
-            self._withdraw_entry(holder, TaskId(task_id))
+            self._withdraw_entry(holder, task_id)
         return self._add_entries(holder, batch.held)
 
     def on_heartbeat(
@@ -148,9 +148,9 @@ class HolderTable:
                 other = AnnouncedTask(task_id, held.version, blob_id, count, count, False)
                 yield holder.node_id, other
 
-    def list_copies(self, task_id: TaskId, blob_id: bytes) -> list[NodeId]:
+    def list_copies(self, task_id: TaskId, blob_id: BlobId) -> list[NodeId]:
         """Return the live nodes that have announced the blob as complete and current."""
-        holders = self.iter_holders(task_id, BlobId(blob_id))
+        holders = self.iter_holders(task_id, blob_id)
         return [node_id for node_id, held in holders if held.is_current and held.complete]
 
     def select_counted_copies(
@@ -261,7 +261,7 @@ class HolderTable:
         unknown: list[TaskId] = []
         changed: list[TaskId] = []
         for held in entries:
-            task_id = TaskId(held.task_id)
+            task_id = held.task_id
             if held.pieces > held.piece_count or not self._can_add_entry(holder, task_id):
                 refused.append(task_id)
                 self._withdraw_entry(holder, task_id)
@@ -288,7 +288,7 @@ class HolderTable:
         return task_id in holder.announced or len(holder.announced) < limit
 
     def _put_entry(self, holder: _Holder, held: AnnouncedTask) -> None:
-        task_id = TaskId(held.task_id)
+        task_id = held.task_id
         holders = self._holders.get(task_id, ())
         if holders and holders[0].announced[task_id] == held:
             # Most holders announce equal entries, so sharing them saves memory.

@@ -121,13 +121,13 @@ class Scheduler:
         refused = set(response.refused)
         accepted = [held for held in batch.held if held.task_id not in refused]
         for task_id in (*(held.task_id for held in accepted), *batch.withdrawn):
-            for swarm in self._sessions.list_swarms(TaskId(task_id)):
+            for swarm in self._sessions.list_swarms(task_id):
                 child = swarm.children.get(sender)
                 if child is not None and child.is_complete:
                     self._close_session(child)
         for held in accepted:
             for blob_id in (held.blob_id, *held.other_blobs):
-                self._on_new_uploader((TaskId(held.task_id), BlobId(blob_id)), sender, now)
+                self._on_new_uploader((held.task_id, blob_id), sender, now)
         return response
 
     def find_holders(self, task_id: TaskId, blob_id: BlobId | None = None) -> HoldersResponse:
@@ -169,7 +169,7 @@ class Scheduler:
     def find_copies(self, message: CopiesRequest) -> CopiesResponse:
         """Return the copies of as many of the requested tasks as fit in one response."""
         rows = (
-            self._rank_copies(TaskId(task_id), only_counted=message.only_counted)
+            self._rank_copies(task_id, only_counted=message.only_counted)
             for task_id in message.task_ids
         )
         return CopiesResponse(
@@ -230,7 +230,7 @@ class Scheduler:
         if self._is_replica(task_id) and not self._sessions.list_swarms(task_id):
             return [node for node, held in self.holders.iter_holders(task_id) if held.complete]
         holders = self.find_holders(task_id).holders
-        return [NodeId(entry.node_id) for entry in holders if entry.complete]
+        return [entry.node_id for entry in holders if entry.complete]
 
     def on_register(
         self, message: RegisterPeerRequest, sender: NodeId, now: float
@@ -243,7 +243,7 @@ class Scheduler:
             ProtocolError: The piece count does not match the manifest.
         """
         self._cluster.require_live_member(sender)
-        task_id, blob_id = key = _get_swarm_key(message)
+        task_id, blob_id = key = message.task_id, message.blob_id
         refusal = self._build_refusal(task_id, message.generation)
         if refusal is not None:
             return refusal
@@ -265,7 +265,7 @@ class Scheduler:
             task_id=task_id,
             blob_id=blob_id,
             generation=message.generation,
-            publisher=NodeId(message.publisher),
+            publisher=message.publisher,
             session=message.session,
             piece_count=message.piece_count,
             have=runs_to_bitmap(message.have, message.piece_count),
@@ -274,9 +274,7 @@ class Scheduler:
             registered_at=now if previous is None else previous.registered_at,
             last_progress_at=now,
             zone=self._cluster.zone_of(sender),
-            previous_parents=tuple(
-                NodeId(parent) for parent in message.parents if parent != sender
-            ),
+            previous_parents=tuple(parent for parent in message.parents if parent != sender),
             version=previous.version if previous is not None else 0,
         )
         self._sessions.add(child)
@@ -298,13 +296,13 @@ class Scheduler:
             return refusal
         child.expires_at = now + HEARTBEAT_TIMEOUT_S
         for report in message.reports:
-            parent = NodeId(report.parent)
+            parent = report.parent
             self._assigner.scores.record_transfer(
                 parent, sender, report.size_bytes, report.elapsed_ms / 1000
             )
             if report.size_bytes and parent in child.last_received_at:
                 child.last_received_at[parent] = now
-        for parent in map(NodeId, message.failed):
+        for parent in message.failed:
             self._ban_failed_parent(child, parent, now)
         child.need = message.need
         if any(parent in child.parents for parent in message.failed):
@@ -402,7 +400,7 @@ class Scheduler:
     def _find_session(
         self, message: ReportPiecesRequest | LeaveTask, sender: NodeId
     ) -> ChildSession | None:
-        child = self._sessions.get_child(sender, _get_swarm_key(message))
+        child = self._sessions.get_child(sender, (message.task_id, message.blob_id))
         if child is None or child.session != message.session or child.is_complete:
             return None
         return child
@@ -510,10 +508,6 @@ class Scheduler:
             reason = reason if child.needed_pieces else "needs_nothing"
             self.decisions.append(Decision("parents assigned", child, child.parents, reason))
         return result.changed
-
-
-def _get_swarm_key(message: RegisterPeerRequest | ReportPiecesRequest | LeaveTask) -> SwarmKey:
-    return TaskId(message.task_id), BlobId(message.blob_id)
 
 
 def _build_assignment(message_type: Callable[..., M], child: ChildSession, **fields: Any) -> M:

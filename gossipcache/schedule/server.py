@@ -123,7 +123,7 @@ class SchedulerServer:
         """Return the nodes that had a complete copy of the task when they went offline."""
         return self._scheduler.holders.list_offline_holders(task_id)
 
-    def list_copies(self, task_id: TaskId, blob_id: bytes) -> list[NodeId]:
+    def list_copies(self, task_id: TaskId, blob_id: BlobId) -> list[NodeId]:
         """Return the live nodes that have announced the blob as complete and current."""
         return self._scheduler.holders.list_copies(task_id, blob_id)
 
@@ -160,8 +160,7 @@ class SchedulerServer:
         return self._scheduler.holders.on_heartbeat(message, peer.node_id, trio.current_time())
 
     async def _on_holders_request(self, peer: Peer, message: HoldersRequest) -> HoldersResponse:
-        blob_id = None if message.blob_id is None else BlobId(message.blob_id)
-        return self._scheduler.find_holders(TaskId(message.task_id), blob_id)
+        return self._scheduler.find_holders(message.task_id, message.blob_id)
 
     async def _on_copies_request(self, peer: Peer, message: CopiesRequest) -> CopiesResponse:
         return self._scheduler.find_copies(message)

@@ -204,7 +204,7 @@ class SessionState:
                 self.is_deleted = True
             case "not_replica":
                 self._back_off(request.replica, now)
-                self._redirects = tuple(NodeId(node_id) for node_id in response.replicas)
+                self._redirects = response.replicas
             case "unregistered":
                 self._abandon_replica(request.replica)
         if self._unreported_pieces or self._failed_parents:
@@ -341,7 +341,7 @@ class SessionState:
             self._unreported_pieces = self._have
         else:
             for parent in request.message.failed:
-                del self._failed_parents[NodeId(parent)]
+                del self._failed_parents[parent]
         self._unreported_pieces &= ~runs_to_bitmap(request.message.have, self._piece_count)
         assert self._accepted is not None
         self._apply_assignment(self._accepted, response)
@@ -353,10 +353,8 @@ class SessionState:
         if assignment.version <= registration.version:
             return
         registration.version = assignment.version
-        self.parents = tuple(NodeId(parent) for parent in assignment.parents)
-        self.cross_zone_plan = CrossZonePlan(
-            tuple(NodeId(parent) for parent in assignment.far), assignment.shares
-        )
+        self.parents = assignment.parents
+        self.cross_zone_plan = CrossZonePlan(assignment.far, assignment.shares)
 
     def _merge_report(self, report: PieceReport) -> None:
         previous = self._reports.get(report.parent, ParentReport(report.parent, 0, 0))

@@ -12,7 +12,7 @@ from typing import Any
 import trio
 
 from gossipcache.__main__ import main
-from gossipcache.model.ids import NodeId, derive_task_id
+from gossipcache.model.ids import BlobId, NodeId, derive_task_id
 from gossipcache.protocol.messages import replication, transfer
 from gossipcache.requests import ImportRequest
 from gossipcache.schedule.scheduler import Scheduler
@@ -27,7 +27,7 @@ class Spy:
     """Holds back the last offer, and then the part, to look around at both moments."""
 
     def __init__(self) -> None:
-        self._announced: set[tuple[NodeId, bytes]] = set()
+        self._announced: set[tuple[NodeId, BlobId]] = set()
         self._cluster: Any = None
         self._has_planted = False
 

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from gossipcache.errors import ProtocolError
+from gossipcache.model.ids import NodeId
 from gossipcache.protocol.codec import (
     Message,
     decode,
@@ -27,15 +28,16 @@ from gossipcache.protocol.messages.membership import (
 from gossipcache.protocol.messages.paxos import Ballot, Register
 from gossipcache.protocol.signing import Signed
 
+NODE, OTHER_NODE = NodeId(b"n" * 16), NodeId(b"m" * 16)
 RECORD = Signed(b"payload", b"k" * 32, b"s" * 64)
-ACCUSATION = Accusation(b"n" * 16, 2**60, "suspect", b"m" * 16, b"s" * 64)
+ACCUSATION = Accusation(NODE, 2**60, "suspect", OTHER_NODE, b"s" * 64)
 PING = Ping(
     cluster_id=b"cluster!",
-    sender=b"n" * 16,
+    sender=NODE,
     records=(RECORD,),
     accusations=(ACCUSATION,),
     sequence=7,
-    target=b"m" * 16,
+    target=OTHER_NODE,
     incarnation=2**60,
     view=b"12345678",
 )
@@ -50,7 +52,7 @@ class MapMessage(Message, frozen=True, kw_only=True, tag="holds"):
 
 
 MESSAGES: list[msgspec.Struct] = [
-    PING, OPEN, RECORD, SyncEntry(b"n" * 16, 5, "dead"), Register(version=300),
+    PING, OPEN, RECORD, SyncEntry(NODE, 5, "dead"), Register(version=300),
     MapMessage(later={"long": 1, "a": 2}),
 ]  # fmt: skip
 
@@ -68,7 +70,7 @@ def test_encode_produces_canonical_cbor(message: msgspec.Struct) -> None:
 
 def test_decode_fills_in_omitted_defaults() -> None:
     data = cbor2.dumps({"c": b"cluster!", "q": 1, "s": b"n" * 16, "t": "k"}, canonical=True)
-    assert decode(data, Ack) == Ack(cluster_id=b"cluster!", sender=b"n" * 16, sequence=1)
+    assert decode(data, Ack) == Ack(cluster_id=b"cluster!", sender=NODE, sequence=1)
     assert decode(cbor2.dumps([3, 5]), Ballot) == Ballot(epoch=3, ring=5)
 
 
@@ -99,7 +101,7 @@ def test_decode_rejects_invalid_encoding(defect: str) -> None:
 
 def test_decode_unsigned_accepts_unsorted_keys() -> None:
     found = decode_noncanonical(INVALID_ENCODINGS["keys out of order"], Gossip)
-    assert found == Gossip(cluster_id=b"cluster!", sender=b"n" * 16)
+    assert found == Gossip(cluster_id=b"cluster!", sender=NODE)
 
 
 @pytest.mark.parametrize("defect", ["no sender", "text for bytes"])
@@ -118,10 +120,10 @@ def test_decode_rejects_float_or_bool_for_integer(sequence: object) -> None:
 
 def test_encode_rejects_out_of_bounds_field() -> None:
     with pytest.raises(ProtocolError, match=r"Ack.*\$\.q"):
-        encode(Ack(cluster_id=b"cluster!", sender=b"n" * 16, sequence=2**32))
+        encode(Ack(cluster_id=b"cluster!", sender=NODE, sequence=2**32))
 
 
 def test_encode_unchecked_leaves_bounds_to_receiver() -> None:
-    data = encode_unchecked(Ack(cluster_id=b"cluster!", sender=b"n" * 16, sequence=2**32))
+    data = encode_unchecked(Ack(cluster_id=b"cluster!", sender=NODE, sequence=2**32))
     with pytest.raises(ProtocolError, match=r"\$\.q"):
         decode(data, Ack)

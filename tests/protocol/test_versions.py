@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from gossipcache.model.ids import NodeId
 from gossipcache.protocol.versions import (
     MAX_CONTEXT_ENTRIES,
     MAX_COUNTER_LEAD_MS,
@@ -11,7 +12,7 @@ from gossipcache.protocol.versions import (
     prune_context,
 )
 
-ALICE, BOB = b"a" * 16, b"b" * 16
+ALICE, BOB = NodeId(b"a" * 16), NodeId(b"b" * 16)
 NOW_S = 1000
 
 

@@ -8,7 +8,7 @@ from itertools import pairwise
 
 import pytest
 
-from gossipcache.model.ids import NodeId, TaskId
+from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.protocol.codec import MAX_MESSAGE_BYTES, encode
 from gossipcache.protocol.manifest import MAX_PIECES
 from gossipcache.protocol.messages.schedule import (
@@ -139,10 +139,16 @@ def test_unchanged_entry_is_not_resent(holder: AnnouncerHarness) -> None:
 def test_many_tasks_are_split_into_sequential_batches_that_fit(other_blob_count: int) -> None:
     holder = AnnouncerHarness()
     holder.default_replicas = (REPLICA_1,)
-    others = (bytes(32),) * other_blob_count
+    others = (BlobId(bytes(32)),) * other_blob_count
     entries = [
         AnnouncedTask(
-            number.to_bytes(32, "big"), 2**62, bytes(32), MAX_PIECES, MAX_PIECES, True, others
+            TaskId(number.to_bytes(32, "big")),
+            2**62,
+            BlobId(bytes(32)),
+            MAX_PIECES,
+            MAX_PIECES,
+            True,
+            others,
         )
         for number in range(2000)
     ]

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from gossipcache.errors import Busy, NotReady, ProtocolError
-from gossipcache.model.ids import NodeId
+from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.bitmap import bitmap_to_runs, indexes_to_bitmap
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.schedule import (
@@ -437,7 +437,7 @@ class TestCopies:
 
     def test_copies_are_none_when_not_replica(self, replica: SchedulerHarness) -> None:
         replica.foreign_tasks.add(LARGE_TASK.task_id)
-        request = CopiesRequest(task_ids=(LARGE_TASK.task_id, TASK.task_id, bytes(32)))
+        request = CopiesRequest(task_ids=(LARGE_TASK.task_id, TASK.task_id, TaskId(bytes(32))))
         assert replica.scheduler.find_copies(request).copies == (None, (SEED.node_id,), ())
 
 

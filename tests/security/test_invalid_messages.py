@@ -9,7 +9,7 @@ import trio
 
 from gossipcache.auth.trust import LOOPBACK_CLUSTER
 from gossipcache.errors import IntegrityError, NotReady
-from gossipcache.model.ids import Address, NodeId, derive_task_id
+from gossipcache.model.ids import Address, BlobId, NodeId, derive_task_id
 from gossipcache.protocol.messages.membership import SyncPush
 from gossipcache.protocol.messages.schedule import (
     AnnounceBatch,
@@ -89,8 +89,8 @@ def test_bogus_announcement_does_not_create_holder(target: Target) -> None:
             async with connect_as(attacker, target.victim) as (pool, victim):
                 await join(pool, victim, attacker, Address(*mute.getsockname()))
                 for held in (
-                    AnnouncedTask(TASK, 1, bytes(32), 1, 1, is_current=True),
-                    AnnouncedTask(TASK, 1, bytes(32), 9, 1, is_current=True),
+                    AnnouncedTask(TASK, 1, BlobId(bytes(32)), 1, 1, is_current=True),
+                    AnnouncedTask(TASK, 1, BlobId(bytes(32)), 9, 1, is_current=True),
                 ):
                     message = make_announcement(attacker, victim, held, held)
                     await pool.request(victim, message, AnnounceResponse, LIMIT_S)

@@ -15,7 +15,7 @@ import pytest
 import trio
 
 from gossipcache.errors import NotPermitted
-from gossipcache.model.ids import Address
+from gossipcache.model.ids import Address, TaskId
 from gossipcache.protocol.messages.records import ReadRecordsRequest, ReadRecordsResponse
 from gossipcache.protocol.messages.schedule import HoldersRequest, HoldersResponse
 from gossipcache.protocol.signing import Identity
@@ -156,8 +156,8 @@ def test_outsider_cannot_join_or_send_requests(
 ) -> None:
     credentials = None if others is None else others.credentials(OUTSIDER)
     asked = (
-        (ReadRecordsRequest(task_ids=(bytes(32),)), ReadRecordsResponse),
-        (HoldersRequest(task_id=bytes(32)), HoldersResponse),
+        (ReadRecordsRequest(task_ids=(TaskId(bytes(32)),)), ReadRecordsResponse),
+        (HoldersRequest(task_id=TaskId(bytes(32))), HoldersResponse),
     )
 
     async def attack() -> None:

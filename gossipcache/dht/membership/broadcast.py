@@ -94,7 +94,7 @@ class BroadcastQueue:
 
     def add_accusation(self, accusation: Accusation) -> None:
         """Queue an accusation, superseding an earlier one by the same accuser."""
-        self._enqueue_update(NodeId(accusation.subject), accusation.accuser, accusation)
+        self._enqueue_update(accusation.subject, accusation.accuser, accusation)
 
     def discard(self, subject: NodeId) -> None:
         """Remove all queued updates about `subject`."""

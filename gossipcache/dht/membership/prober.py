@@ -169,7 +169,7 @@ class Prober:
         self, request: IndirectPing, origin: NodeId, source: Address, now: float
     ) -> None:
         """Ping the target of `request` on behalf of `origin`."""
-        target = self._table.get(NodeId(request.target))
+        target = self._table.get(request.target)
         if (
             target is None
             or not target.is_live

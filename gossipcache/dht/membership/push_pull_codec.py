@@ -104,7 +104,7 @@ def build_range_response(
     membership: MembershipState, request: SyncRangeRequest
 ) -> SyncRangeResponse:
     """Return the updates that the initiator is missing, and the IDs of those that we lack."""
-    remote_entries = {NodeId(entry.node_id): entry for entry in request.entries}
+    remote_entries = {entry.node_id: entry for entry in request.entries}
     batch = _RecordBatch(membership)
     wanted: list[NodeId] = []
     until = request.end
@@ -139,11 +139,11 @@ def build_range_response(
     )
 
 
-def iter_push_messages(membership: MembershipState, wanted: Iterable[bytes]) -> Iterator[SyncPush]:
+def iter_push_messages(membership: MembershipState, wanted: Iterable[NodeId]) -> Iterator[SyncPush]:
     """Yield the requested records, split into messages of bounded size."""
     batch = _RecordBatch(membership)
     for node in wanted:
-        member = membership.table.get(NodeId(node))
+        member = membership.table.get(node)
         if member is None:
             continue
         batch.add(member)

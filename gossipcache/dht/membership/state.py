@@ -154,7 +154,7 @@ class MembershipState:
         Raises:
             IntegrityError: The signature is invalid.
         """
-        subject, accuser = NodeId(accusation.subject), NodeId(accusation.accuser)
+        subject, accuser = accusation.subject, accusation.accuser
         current = self.table.get(subject)
         if (
             current is None
@@ -205,7 +205,7 @@ class MembershipState:
         """Return a few records that refute stale `accusations`, to send back to their source."""
         records: dict[NodeId, Signed] = {}
         for accusation in accusations:
-            current = self.table.get(NodeId(accusation.subject))
+            current = self.table.get(accusation.subject)
             if (
                 current is not None
                 and current.is_live

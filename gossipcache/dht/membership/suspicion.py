@@ -55,7 +55,7 @@ class Suspicion:
 
     def needs_accusation(self, accusation: Accusation) -> bool:
         """Return whether `accusation` adds a confirmation or "dead" verdict that we still need."""
-        known = self._accusations.get(NodeId(accusation.accuser))
+        known = self._accusations.get(accusation.accuser)
         if accusation.verdict != "dead":
             return known is None and len(self._accusations) <= self._expected_confirmations
         if known is not None and known.verdict == "dead":
@@ -64,7 +64,7 @@ class Suspicion:
 
     def add(self, accusation: Accusation) -> None:
         """Add an accusation whose signature has been verified."""
-        self._accusations[NodeId(accusation.accuser)] = accusation
+        self._accusations[accusation.accuser] = accusation
 
     def record_connection_refused(self, now: float) -> None:
         """Record that the suspect refused our connection."""
@@ -118,7 +118,7 @@ class Suspicion:
 
     def _find_death_accusers(self) -> set[NodeId]:
         return {
-            NodeId(accusation.accuser)
+            accusation.accuser
             for accusation in self._accusations.values()
             if accusation.verdict == "dead"
         }

@@ -169,7 +169,7 @@ class SwimCore:
 
     def handle_datagram(self, message: Datagram, source: Address, now: float) -> list[SwimEffect]:
         """Handle a decrypted and decoded datagram."""
-        sender = NodeId(message.sender)
+        sender = message.sender
         if message.cluster_id != self._cluster_id:
             self._metrics.gossip_cluster_mismatches.inc()
             return []
@@ -184,7 +184,7 @@ class SwimCore:
             case Ping():
                 self._handle_ping(message, sender_member, source, newer)
             case IndirectPing():
-                if self._leases.has_valid_lease(NodeId(message.target), now):
+                if self._leases.has_valid_lease(message.target, now):
                     self._writer.send(Ack, source, sender_member, sequence=message.sequence)
                 else:
                     self._prober.forward_ping(message, sender, source, now)
@@ -415,7 +415,7 @@ class SwimCore:
         """Apply a datagram's updates, and return the records that refute its accusations."""
         # All loopback clusters share one cluster ID, so a datagram from a non-member may be meant
         # for a node that used this port before us.
-        is_trusted = self._is_authenticated or self.table.get(NodeId(message.sender)) is not None
+        is_trusted = self._is_authenticated or self.table.get(message.sender) is not None
         if not (is_trusted and (message.records or message.accusations)):
             return ()
         records = self._drop_duplicate_updates(message.records)

@@ -75,15 +75,15 @@ _decode_register = msgspec.msgpack.Decoder(Register).decode
 
 
 @lru_cache(maxsize=32)
-def get_hash_ring(members: tuple[bytes, ...]) -> Ring:
+def get_hash_ring(members: RingMembers) -> Ring:
     """Return the hash ring for `members`, cached because it is expensive to build."""
-    return Ring(NodeId(member) for member in members)
+    return Ring(members)
 
 
-def get_replicas(members: tuple[bytes, ...], key: bytes) -> tuple[NodeId, ...]:
+def get_replicas(members: RingMembers, key: TaskId) -> tuple[NodeId, ...]:
     """Return the schedulers that store the record `key`, owner first."""
     ring = get_hash_ring(members)
-    return ring.members if key == NEXT_RING_KEY else ring.replicas(TaskId(key))
+    return ring.members if key == NEXT_RING_KEY else ring.replicas(key)
 
 
 def quorum_size(group: Collection[object]) -> int:
@@ -143,8 +143,8 @@ class StateTransfer:
         """Add the response to a request that had the fingerprints of `keys`."""
         self.matched.update(compress(keys, page.matches))
         for row in page.rows:
-            if self.rows.setdefault(TaskId(row.key), row).accepted < row.accepted:
-                self.rows[TaskId(row.key)] = row
+            if self.rows.setdefault(row.key, row).accepted < row.accepted:
+                self.rows[row.key] = row
         self.ballot_floor = max(self.ballot_floor, page.floor)
         self.max_purged_version = max(self.max_purged_version, page.forgotten)
         self.cursors[source] = page.until
@@ -293,25 +293,25 @@ class Acceptor:
         self.adopt_ring(ring)
         return ring.ring_id == self.ring.ring_id
 
-    def get_register(self, key: bytes) -> Register:
+    def get_register(self, key: TaskId) -> Register:
         """Return the stored register, or an empty one whose promised ballot is `ballot_floor`."""
         if key == NEXT_RING_KEY:
             return self.state.next_ring
-        return self.registers.get(TaskId(key)) or Register(promised=self.state.ballot_floor)
+        return self.registers.get(key) or Register(promised=self.state.ballot_floor)
 
-    def _read_register(self, key: bytes) -> RegisterResult:
+    def _read_register(self, key: TaskId) -> RegisterResult:
         return RegisterResult(self.can_vote_on(key), self.get_register(key))
 
-    def _prepare_register(self, key: bytes, ballot: Ballot) -> RegisterResult:
+    def _prepare_register(self, key: TaskId, ballot: Ballot) -> RegisterResult:
         known = self.get_register(key)
         if not self.can_vote_on(key) or ballot <= known.promised:
             return RegisterResult(False, Register(promised=known.promised))
         promised = Register(ballot, known.accepted, known.version, known.value)
-        self._store_register(TaskId(key), promised)
+        self._store_register(key, promised)
         return RegisterResult(True, promised)
 
     def _accept_proposal(self, proposal: Proposal, ballot: Ballot) -> RegisterResult:
-        key = TaskId(proposal.key)
+        key = proposal.key
         known = self.get_register(key)
         if not self.can_vote_on(key) or ballot < known.promised:
             return RegisterResult(False, Register(promised=known.promised))
@@ -325,7 +325,7 @@ class Acceptor:
 
     # Ring changes and state transfer
 
-    def can_vote_on(self, key: bytes) -> bool:
+    def can_vote_on(self, key: TaskId) -> bool:
         """Return whether we are a replica of `key` and may vote on it."""
         if key == NEXT_RING_KEY:
             return True
@@ -459,7 +459,7 @@ class Acceptor:
         request = StateTransferRequest(
             ring=transfer.ring, since=transfer.since, after=after, until=until, known=known
         )
-        return request, [TaskId(row.key) for row in rows]
+        return request, [row.key for row in rows]
 
     def _handle_state_transfer(
         self, message: StateTransferRequest, requester: NodeId
@@ -526,7 +526,7 @@ def _compute_fingerprint(row: TransferredRegister) -> bytes:
 
 
 def has_remained_replica(
-    node: NodeId, key: bytes, since: tuple[RingMembers, ...] | None, members: tuple[bytes, ...]
+    node: NodeId, key: TaskId, since: tuple[RingMembers, ...] | None, members: RingMembers
 ) -> bool:
     """Return whether `node` is a replica of `key` on `members` and on every ring in `since`.
 

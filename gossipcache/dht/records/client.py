@@ -354,7 +354,7 @@ class RecordClient:
                 response = await self._rpc.request(
                     node, request, OfferRecordsResponse, PEEK_TIMEOUT_S
                 )
-                accepted.update(map(TaskId, response.accepted))
+                accepted.update(response.accepted)
 
         await self._query_live_replicas(records, send_offers)
         return accepted
@@ -419,7 +419,7 @@ class RecordClient:
         timeout_s = LONG_POLL_TIMEOUT_S + self._config.request_timeout_s
 
         async def long_poll() -> None:
-            for owner in self._directory.ring().replicas(TaskId(message.task_id), 1):
+            for owner in self._directory.ring().replicas(message.task_id, 1):
                 with suppress(GossipcacheError):
                     await self._rpc.request(owner, message, WatchRecordResponse, timeout_s)
             nursery.cancel_scope.cancel()
@@ -451,7 +451,7 @@ class RecordClient:
             schedulers, ListTasksRequest(prefix=prefix, after=after)
         )
         missing = tuple(node for node in schedulers if node not in responses)
-        offline = {NodeId(node) for response in responses.values() for node in response.offline}
+        offline = {node for response in responses.values() for node in response.offline}
         unresponsive = (*(missing if len(missing) > 1 else ()), *sorted(offline))
         listings, until = _merge_pages(responses.values())
         if len(responses) > 1 and not unresponsive:
@@ -781,7 +781,7 @@ class RecordClient:
                 scope.deadline = deadline
                 self._request_scopes[scope] = None
                 for attempt in count():
-                    nodes = self._rank_coordinators(TaskId(task_id), owner_first=write_count == 1)
+                    nodes = self._rank_coordinators(task_id, owner_first=write_count == 1)
                     for node in nodes:
                         if node not in in_flight and not outcomes:
                             in_flight.add(node)
@@ -814,7 +814,7 @@ class RecordClient:
         return list(dict.fromkeys(order)) or list(self._directory.schedulers())[:RECORD_REPLICAS]
 
 
-def _plan_hedging(request: ReadRecordsRequest | WriteRecordsRequest) -> tuple[bytes, int, float]:
+def _plan_hedging(request: ReadRecordsRequest | WriteRecordsRequest) -> tuple[TaskId, int, float]:
     """Return the task that routes a request, its number of writes, and its hedge delay."""
     if isinstance(request, WriteRecordsRequest):
         return request.changes[0].task_id, len(request.changes), WRITE_HEDGE_DELAY_S

@@ -38,9 +38,7 @@ def filter_context(
 
     A signer chooses its context freely, so nothing else in it may ever count.
     """
-    return tuple(
-        dot for dot in context if permissions.may_write(signer, cid, NodeId(dot.publisher))
-    )
+    return tuple(dot for dot in context if permissions.may_write(signer, cid, dot.publisher))
 
 
 def get_replaced(

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 
 from gossipcache.dht.records.acceptor import Acceptor, get_replicas
 from gossipcache.dht.records.task_record import TaskRecord, decode_record
-from gossipcache.model.ids import NODE_ID_BYTES, NodeId, TaskId, derive_task_id
+from gossipcache.model.ids import NODE_ID_BYTES, BlobId, NodeId, TaskId, derive_task_id
 from gossipcache.protocol.codec import MAX_RESPONSE_ROWS_BYTES
 from gossipcache.protocol.manifest import Manifest
 from gossipcache.protocol.messages.records import (
@@ -106,7 +106,7 @@ class NameTable:
         self,
         message: ListTasksRequest,
         now_s: float,
-        get_holders: Callable[[TaskId, bytes], Sequence[NodeId]],
+        get_holders: Callable[[TaskId, BlobId], Sequence[NodeId]],
     ) -> ListTasksResponse:
         """Return the next tasks in name order, as many as fit in one message.
 
@@ -142,7 +142,7 @@ class NameTable:
         self,
         name: _Name,
         now_s: float,
-        get_holders: Callable[[TaskId, bytes], Sequence[NodeId]],
+        get_holders: Callable[[TaskId, BlobId], Sequence[NodeId]],
     ) -> ListedTask | None:
         key = derive_task_id(*name)
         offer = self._get_offer(key)

@@ -107,9 +107,7 @@ class Reconfigurer:
     def list_needed_members(self) -> list[NodeId]:
         """Return the schedulers that may store records."""
         ring = self._acceptor.ring
-        needed = {
-            NodeId(node) for item in (ring.as_previous, *ring.earlier) for node in item.members
-        }
+        needed = {node for item in (ring.as_previous, *ring.earlier) for node in item.members}
         return sorted(needed)
 
     def list_offline_members(self) -> list[NodeId]:
@@ -189,19 +187,19 @@ class Reconfigurer:
         members = [node for node in eligible if node not in acceptor.leaving_members]
         offline = [
             node
-            for node in map(NodeId, acceptor.ring.members)
+            for node in acceptor.ring.members
             if node not in live and not self._view.is_forgotten(node)
         ]
         return tuple(sorted([*members, *offline[: max(0, RECORD_REPLICAS - len(members))]]))
 
-    async def _exchange_rings(self, nodes: Iterable[bytes]) -> RingResponses:
+    async def _exchange_rings(self, nodes: Iterable[NodeId]) -> RingResponses:
         """Exchange rings with `nodes`, adopt any newer one, and return the responses."""
         acceptor = self._acceptor
         request = RingExchangeRequest(
             ring=acceptor.ring, is_leaving=acceptor.me in acceptor.leaving_members
         )
         received = await self._transport.multicast(
-            {NodeId(node): request for node in nodes if node != acceptor.me}, lambda _: False
+            {node: request for node in nodes if node != acceptor.me}, lambda _: False
         )
         responses = {
             node: response

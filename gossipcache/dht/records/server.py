@@ -73,7 +73,7 @@ from gossipcache.errors import (
     NotReady,
     StaleVersion,
 )
-from gossipcache.model.ids import NodeId, TaskId
+from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.model.timeouts import LONG_POLL_TIMEOUT_S
 from gossipcache.net.interface import Peer, RpcTransport
 from gossipcache.protocol.codec import Message, encode_unchecked, take_response_page
@@ -182,7 +182,7 @@ class RecordDependencies:
     permissions: WritePermissions
     on_invalid_signatures: Callable[[NodeId, int], None]
     """Called with a node and the number of invalid signatures that it sent."""
-    get_holders: Callable[[TaskId, bytes], Sequence[NodeId]]
+    get_holders: Callable[[TaskId, BlobId], Sequence[NodeId]]
     """Returns the nodes known to have a complete copy of a task's blob."""
     on_changed: Callable[[TaskId], None]
     """Called when this replica accepts or copies a new version of a record."""
@@ -449,7 +449,7 @@ class RecordServer:
             raise NotReady(f"the scheduler's disk is {self._log.fault}")
         proposals = message.proposals if isinstance(message, PaxosAcceptRequest) else ()
         before = {
-            TaskId(proposal.key): self.acceptor.get_register(proposal.key)
+            proposal.key: self.acceptor.get_register(proposal.key)
             for proposal in proposals
             if proposal.key != NEXT_RING_KEY
         }
@@ -619,7 +619,7 @@ class RecordServer:
     async def _handle_peek(self, _peer: Peer, message: PeekRecordsRequest) -> PeekRecordsResponse:
         if self._background.nursery is None:
             raise NotReady("scheduler is starting or stopping")
-        records = (self._peek_record(TaskId(task_id)) for task_id in message.task_ids)
+        records = map(self._peek_record, message.task_ids)
         return PeekRecordsResponse(
             records=take_response_page(records, lambda item: len(item.value) + ROW_OVERHEAD_BYTES)
         )
@@ -700,7 +700,7 @@ class RecordServer:
             raise NotReady(f"the scheduler's disk is {self._log.fault}")
 
     async def _handle_watch(self, _peer: Peer, message: WatchRecordRequest) -> WatchRecordResponse:
-        key = TaskId(message.task_id)
+        key = message.task_id
         with trio.move_on_after(LONG_POLL_TIMEOUT_S):
             while True:
                 record = self.get_record(key)
@@ -774,7 +774,7 @@ class RecordServer:
 
     async def _handle_read(self, _peer: Peer, message: ReadRecordsRequest) -> ReadRecordsResponse:
         self._defer_to_available_schedulers()
-        keys, epoch = list(map(TaskId, message.task_ids)), self.acceptor.ring.epoch
+        keys, epoch = message.task_ids, self.acceptor.ring.epoch
         is_degraded = self._reconfigurer.is_degraded
         found = await self._proposer.read([key for key in keys if not is_degraded(key)])
         values = [row.value if isinstance(row, Register) else None for row in map(found.get, keys)]
@@ -803,7 +803,7 @@ class RecordServer:
         sender = peer.node_id
         if not self._dependencies.permissions.is_admitted(sender):
             raise NotReady("the scheduler does not know this node yet")
-        changes = {TaskId(change.task_id): change for change in message.changes}
+        changes = {change.task_id: change for change in message.changes}
         verify = partial(self._verify_manifests, changes)
         # One signature takes less time than a thread switch.
         manifests, outcomes = verify() if len(changes) == 1 else await self._env.workers.run(verify)
@@ -930,7 +930,7 @@ def _find_unaccepted_keys(message: PaxosAcceptRequest, response: Message | None)
         proposal.key for proposal, row in zip(message.proposals, rows, strict=False) if row.is_ok
     }
     return [
-        TaskId(proposal.key)
+        proposal.key
         for proposal in message.proposals
         if proposal.key not in {*stored, NEXT_RING_KEY}
     ]

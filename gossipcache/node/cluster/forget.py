@@ -153,7 +153,7 @@ class ForgetService:
     async def handle_request(self, peer: Peer, request: ForgetRequest) -> ForgetResponse:
         if "scheduler" not in peer.roles and request.nodes != (peer.node_id,):
             raise NotPermitted("only schedulers may forget other members")
-        self.membership.forget(map(NodeId, request.nodes))
+        self.membership.forget(request.nodes)
         if request.replays and "scheduler" in peer.roles:
             await self.confirm_references()
         return ForgetResponse()

@@ -91,7 +91,7 @@ class StatusPoller:
         self, problems: tuple[ErrorReport, ...], degraded: Sequence[StatusResponse]
     ) -> tuple[ErrorReport, ...]:
         """Add what the schedulers report, unless this node has noticed a lost quorum itself."""
-        offline = sorted({NodeId(node) for report in degraded for node in report.offline})
+        offline = sorted({node for report in degraded for node in report.offline})
         if not offline or any(problem.code == QuorumLost.code for problem in problems):
             return problems
         return (*problems, self.status.describe_degraded_records(offline))

@@ -201,8 +201,8 @@ class CopyConfirmer:
         """Tell another holder which of our copies it may rely on."""
         store = self.store
 
-        def find_copy(task_id: bytes, manifest_hash: bytes) -> BlobId | None:
-            for item in self.catalog.get_references(TaskId(task_id)):
+        def find_copy(task_id: TaskId, manifest_hash: bytes) -> BlobId | None:
+            for item in self.catalog.get_references(task_id):
                 if item.is_current and item.manifest_hash == manifest_hash:
                     return item.blob_id
             return None

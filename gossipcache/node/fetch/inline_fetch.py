@@ -324,7 +324,7 @@ class InlineSearch:
                         self._entries[task_id] = node, entry
                         self._missing.pop(task_id, None)
                     if entry.holders:
-                        self._suggested[task_id] = tuple(map(NodeId, entry.holders))
+                        self._suggested[task_id] = entry.holders
                     del unanswered[task_id]
                     self._finish_request(task_id, node)
         finally:

@@ -158,7 +158,7 @@ class InlinePartServer:
 
     async def handle_request(self, peer: Peer, request: InlinePartRequest) -> InlinePartResponse:
         data = await self._batcher.submit("read parts", self._read_parts, request)
-        offer = self._offers.get(BlobId(request.blob_id))
+        offer = self._offers.get(request.blob_id)
         if offer is not None and offer.requester == peer.node_id:
             if offer.state == "withdrawn":
                 raise Busy("other nodes want the content too")
@@ -176,7 +176,7 @@ class InlinePartServer:
 
     def _read_part(self, request: InlinePartRequest) -> bytes:
         """Read a part, or nothing. If it is corrupt, the download that follows reports that."""
-        reader, blob_id = self._reader, BlobId(request.blob_id)
+        reader, blob_id = self._reader, request.blob_id
         try:
             with reader.catalog.protect(blob_id), closing(reader.open_complete(blob_id)) as file:
                 if file.size() > MAX_INLINE_BLOB_BYTES:

@@ -12,7 +12,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from gossipcache.model.ids import TASK_ID_BYTES
+from gossipcache.model.ids import TASK_ID_BYTES, TaskId
 from gossipcache.protocol.codec import CompactRecord, Count, Message, NodeIdBytes
 from gossipcache.protocol.manifest import TaskIdBytes
 from gossipcache.protocol.messages.records import MAX_TASKS_PER_MESSAGE, EncodedRecord, Epoch
@@ -22,7 +22,7 @@ MAX_SCHEDULERS = 1000
 MAX_FINGERPRINTS = 512
 FINGERPRINT_BYTES = 8
 
-RegisterKey = Annotated[bytes, Meta(max_length=TASK_ID_BYTES)]
+RegisterKey = Annotated[TaskId, Meta(max_length=TASK_ID_BYTES)]
 """A task ID, or empty for the register that holds the next ring."""
 RegisterKeys = Annotated[tuple[RegisterKey, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
 Cursor = Annotated[bytes, Meta(max_length=TASK_ID_BYTES)]

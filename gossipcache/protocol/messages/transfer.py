@@ -36,7 +36,7 @@ from msgspec import Meta
 from gossipcache.model.fields import Digest
 from gossipcache.protocol.codec import CompactRecord, Count, Message, NodeIdBytes
 from gossipcache.protocol.manifest import MAX_PIECES, BlobIdBytes
-from gossipcache.protocol.messages.records import MAX_TASKS_PER_MESSAGE, TaskIdBatch
+from gossipcache.protocol.messages.records import MAX_TASKS_PER_MESSAGE
 
 MAX_PAGE_BYTES = 32 * 1024
 MAX_HAVE_BYTES = 32 * 1024
@@ -195,7 +195,7 @@ MAX_SUGGESTED_HOLDERS = 4
 class InlineContentRequest(Message, frozen=True, kw_only=True, tag="get_contents"):
     """A request to a replica or holder for a batch of small blobs."""
 
-    ids: TaskIdBatch
+    ids: Annotated[tuple[Digest, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
     by_task: bool
     """Whether `ids` are task ids rather than blob ids, which saves waiting for the records."""
 

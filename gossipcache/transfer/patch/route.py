@@ -33,9 +33,8 @@ def find_route(catalog: Catalog, signed: SignedManifest) -> PatchRoute | None:
     unshared_bytes = 0
     for position, patch in enumerate(signed.manifest.patches):
         unshared_bytes = min(unshared_bytes + patch.unshared_bytes, signed.manifest.size)
-        base = BlobId(patch.base)
-        if catalog.has_complete_blob(base):
-            return PatchRoute(base, signed.patch_views[position::-1], unshared_bytes)
+        if catalog.has_complete_blob(patch.base):
+            return PatchRoute(patch.base, signed.patch_views[position::-1], unshared_bytes)
     return None
 
 

@@ -26,7 +26,7 @@ from gossipcache.gateway.mirror.responses import ResponseCache
 from gossipcache.gateway.s3.listings import encode_continuation_token
 from gossipcache.home.directory import Home
 from gossipcache.model.config import ALL_ROLES
-from gossipcache.model.ids import derive_task_id, normalize_cid
+from gossipcache.model.ids import BlobId, TaskId, derive_task_id, normalize_cid
 from gossipcache.node.commands.single_flight import _ClaimChain, get_process_id
 from gossipcache.node.copies.replicator import rank_nodes
 from gossipcache.node.names.conflicts import _build_copy_manifest
@@ -185,7 +185,9 @@ def _sign_manifest() -> manifest.SignedManifest:
         retention="cache",
         branch=7,
         context=(Dot(BOB.node_id, 1, 2),),
-        patches=(manifest.Patch(make_noise(32, "base"), 1000, make_noise(32, "patch"), 2000),),
+        patches=(
+            manifest.Patch(BlobId(make_noise(32, "base")), 1000, make_noise(32, "patch"), 2000),
+        ),
     )
     return manifest.sign_manifests([value, value], ALICE)[1]
 
@@ -238,12 +240,12 @@ def _hash_announced_set() -> bytes:
     for number, flags in enumerate(product((False, True), repeat=3)):
         is_current, is_linked, is_original = flags
         entry = AnnouncedTask(
-            task_id=make_noise(32, str(number)),
+            task_id=TaskId(make_noise(32, str(number))),
             version=3,
-            blob_id=make_noise(32),
+            blob_id=BlobId(make_noise(32)),
             pieces=4,
             piece_count=5,
-            other_blobs=(b"b" * 32, b"a" * 32),
+            other_blobs=(BlobId(b"b" * 32), BlobId(b"a" * 32)),
             is_current=is_current,
             is_linked=is_linked,
             is_original=is_original,

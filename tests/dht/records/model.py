@@ -272,7 +272,7 @@ class UnsignedDelete:
         if len(history) == MAX_HISTORY_ENTRIES and self.seen < history[0].version:
             raise TimedOut("not known")
         version = max(value.version + 1, int(self.now_s * 1000))
-        line = RecordRevision(version, int(self.now_s), bytes(16), "", self.write_id)
+        line = RecordRevision(version, int(self.now_s), NodeId(bytes(16)), "", self.write_id)
         deleted = TaskRecord(None, _TOMBSTONE, version, (*history, line)[-MAX_HISTORY_ENTRIES:])
         return Register(version=version, value=encode_record(deleted))
 
@@ -305,7 +305,9 @@ class Client:
             if register is None:
                 continue
             world.response_count += 1
-            lines = ((RecordRevision(0, 0, b"", "", b""),) if value is None else value.history)[-2:]
+            lines = (
+                (RecordRevision(0, 0, NodeId(b""), "", b""),) if value is None else value.history
+            )[-2:]
             if self.writes:
                 assert value is not None
                 lines = _find_revisions(value, self._id)

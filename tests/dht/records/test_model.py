@@ -10,6 +10,7 @@ from gossipcache.dht.records import proposer, reconfiguration
 from gossipcache.dht.records.acceptor import Acceptor, get_replicas
 from gossipcache.dht.records.proposer import Proposer
 from gossipcache.dht.records.reconfiguration import Reconfigurer, SchedulerView
+from gossipcache.model.ids import TaskId
 from tests.dht.records.model import simulate
 
 SCENARIOS = [
@@ -45,7 +46,7 @@ def test_histories_are_linearizable_with_many_seeds(
 
 @pytest.mark.slow
 def test_checker_detects_skipped_state_transfer(monkeypatch: pytest.MonkeyPatch) -> None:
-    def can_vote_on(self: Acceptor, key: bytes) -> bool:
+    def can_vote_on(self: Acceptor, key: TaskId) -> bool:
         return self.me in get_replicas(self.ring.members, key)
 
     monkeypatch.setattr(Acceptor, "can_vote_on", can_vote_on)

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from gossipcache.dht.records.task_record import TaskRecord
-from gossipcache.model.ids import BlobId
+from gossipcache.model.ids import BlobId, NodeId
 from gossipcache.node.references.reference_rules import (
     Plan,
     plan_degraded_references,
@@ -39,7 +39,7 @@ def make_record(*writes: SignedManifest | None) -> TaskRecord:
         generation = signed.manifest.generation if signed else 0
         version = generation or history[-1].version + 1
         digest = signed.manifest.digest if signed else ""
-        history.append(RecordRevision(version, 0, bytes(16), digest, bytes(16), generation))
+        history.append(RecordRevision(version, 0, NodeId(bytes(16)), digest, bytes(16), generation))
     *_, previous, current = (None, *writes)
     tombstone = make_signed_tombstone(previous) if previous and not current else None
     replaced = join_contexts(signed.dot for signed in writes[:-1] if signed)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from gossipcache.errors import EncodeError, NodeUnreachable
+from gossipcache.model.ids import NodeId
 from gossipcache.protocol.codec import encode
 from gossipcache.protocol.messages.membership import Gossip
 from sim.cluster.cluster import SimCluster
@@ -16,7 +17,7 @@ from tests.node.harness import run_in_cluster
 
 def test_apply_fault_propagates_encode_error(monkeypatch: pytest.MonkeyPatch) -> None:
     async def encode_invalid_message(_injection: Injection, _fault: Kill) -> HitCounter:
-        encode(Gossip(cluster_id=b"too long for a cluster ID", sender=b""))
+        encode(Gossip(cluster_id=b"too long for a cluster ID", sender=NodeId(b"")))
         return no_hits
 
     async def test(cluster: SimCluster) -> None:
