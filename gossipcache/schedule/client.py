@@ -32,6 +32,7 @@ from gossipcache.protocol.messages.schedule import (
     CopiesRequest,
     CopiesResponse,
     HeartbeatResponse,
+    HolderEntry,
     HoldersRequest,
     HoldersResponse,
     PieceNeed,
@@ -78,20 +79,10 @@ QUERY_BATCH_SIZE = 256
 
 
 @dataclass(frozen=True, slots=True)
-class HolderInfo:
-    """A live node that the replicas report as having pieces of a task."""
-
-    node_id: NodeId
-    pieces: int
-    """Meaningless for a complete copy of an old version, whose size a scheduler may not know."""
-    complete: bool
-
-
-@dataclass(frozen=True, slots=True)
 class HolderLookup:
     """The holders of a task, merged from all replicas that responded."""
 
-    online: tuple[HolderInfo, ...]
+    online: tuple[HolderEntry, ...]
     """Live holders, complete ones first."""
     has_all_pieces: bool
     offline: tuple[NodeId, ...] = ()
@@ -219,7 +210,7 @@ class SchedulerClient:
         """
         request = HoldersRequest(task_id=task_id, blob_id=blob_id)
         replicas = [replica for replica in self._get_replicas(task_id) if self._is_alive(replica)]
-        found: dict[NodeId, HolderInfo] = {}
+        found: dict[NodeId, HolderEntry] = {}
         queried: dict[NodeId, None] = {}
         response_count = 0
         covered = False
@@ -424,13 +415,12 @@ class SchedulerClient:
         return await self._transport.request(replica, request, AnnounceResponse, REQUEST_TIMEOUT_S)
 
 
-def _merge_holders(found: dict[NodeId, HolderInfo], response: HoldersResponse) -> None:
+def _merge_holders(found: dict[NodeId, HolderEntry], response: HoldersResponse) -> None:
     """Add a replica's holders to `found`. If replicas disagree, the most progress counts."""
     for entry in response.holders:
-        info = HolderInfo(entry.node_id, entry.pieces, entry.complete)
-        known = found.get(info.node_id)
-        if known is None or (known.complete, known.pieces) < (info.complete, info.pieces):
-            found[info.node_id] = info
+        known = found.get(entry.node_id)
+        if known is None or (known.complete, known.pieces) < (entry.complete, entry.pieces):
+            found[entry.node_id] = entry
 
 
 def _shorten_deadline(scope: trio.CancelScope, wait_s: float) -> None:

@@ -14,6 +14,7 @@ from gossipcache.protocol.messages.schedule import (
     MIN_COPIES_LIMIT,
     AnnounceRequest,
     AssignParents,
+    HolderEntry,
     HoldersRequest,
     HoldersResponse,
     RegisterPeerRequest,
@@ -24,7 +25,6 @@ from gossipcache.schedule.announcer import HEARTBEAT_INTERVAL_S
 from gossipcache.schedule.client import (
     SLOW_REPLICA_QUORUM_WAIT_S,
     SLOW_REPLICA_WAIT_S,
-    HolderInfo,
     HolderLookup,
     SchedulerClient,
 )
@@ -69,7 +69,7 @@ async def test_flushed_announcement_is_visible_to_all_nodes(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     scenario = await start_scenario(nursery)
-    expected = (HolderInfo(SEED, 8, complete=True),)
+    expected = (HolderEntry(SEED, 8, complete=True),)
     assert (await scenario.child.find_holders(TASK.task_id, 5.0)).online == expected
     assert (await scenario.seed.find_holders(TASK.task_id, 5.0)).online == expected
 
@@ -96,7 +96,7 @@ async def test_unreachable_replicas_do_not_block_flush_or_lookup(
     await scenario.seed.flush(other.task_id, 6.0)
     started_at = trio.current_time()
     assert (await scenario.child.find_holders(other.task_id, 5.0)).online == (
-        HolderInfo(SEED, 8, complete=True),
+        HolderEntry(SEED, 8, complete=True),
     )
     assert trio.current_time() - started_at < 1.0
 
@@ -244,7 +244,7 @@ async def test_new_replica_learns_holders_within_two_seconds(
     for number in (101, 102):
         scenario.cluster.kill(number)
     assert (await scenario.child.find_holders(TASK.task_id, 5.0)).online == (
-        HolderInfo(SEED, 8, complete=True),
+        HolderEntry(SEED, 8, complete=True),
     )
 
 
@@ -324,7 +324,7 @@ async def test_batched_piece_reports_make_child_visible_as_holder(
         await trio.sleep(1.0)
         assert scenario.count_requests(ReportPiecesRequest, REPLICA_1) <= 2
         lookup = (await scenario.child.find_holders(TASK.task_id, 5.0)).online
-        assert HolderInfo(CHILD, 6, complete=False) in lookup
+        assert HolderEntry(CHILD, 6, complete=False) in lookup
     await trio.sleep(0.1)
     assert len((await scenario.child.find_holders(TASK.task_id, 5.0)).online) == 1
 
@@ -349,7 +349,7 @@ async def test_session_fails_over_with_its_pieces_when_owner_dies(
         swarm.report_pieces((3,), ())
         await trio.sleep(3.0)
         assert (
-            HolderInfo(CHILD, 4, complete=False)
+            HolderEntry(CHILD, 4, complete=False)
             in (await scenario.child.find_holders(TASK.task_id, 5.0)).online
         )
         with trio.move_on_after(5.0):
@@ -411,7 +411,7 @@ async def test_client_with_stale_ring_follows_redirect(
     stale_ring = FixedRing((identity(104).node_id,))
     lost = await scenario.cluster.start_node(nursery, 4, ring=stale_ring)
     assert (await lost.find_holders(TASK.task_id, 5.0)).online == (
-        HolderInfo(SEED, 8, complete=True),
+        HolderEntry(SEED, 8, complete=True),
     )
     async with lost.open_session(TASK, ()) as swarm:
         with trio.fail_after(5.0):

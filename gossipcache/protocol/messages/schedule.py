@@ -169,6 +169,7 @@ class HolderEntry(CompactRecord, frozen=True):
 
     node_id: NodeIdBytes
     pieces: PieceCount
+    """Meaningless for a complete copy of an old version, whose size a scheduler may not know."""
     complete: bool
 
 

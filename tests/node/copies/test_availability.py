@@ -22,8 +22,8 @@ from gossipcache.model.config import TransferConfig
 from gossipcache.model.ids import NodeId
 from gossipcache.model.results import ClockOffset
 from gossipcache.node.cluster.health_checks import HealthChecker
+from gossipcache.protocol.messages.schedule import HolderEntry
 from gossipcache.requests import TaskQuery
-from gossipcache.schedule.client import HolderInfo
 from sim.faults import AnyFault
 from sim.faults.clock import ClockSkew
 from sim.faults.disk import ReadError
@@ -238,7 +238,7 @@ def test_unresponsive_holders_are_probed_concurrently_and_list_is_truncated(
         await world.import_content("n0", "report", SIZE)
         services = world.node("n0").services
         stored = get_current(world, "n0", "report")
-        holders = [HolderInfo(NodeId(bytes([n] * 16)), 4, complete=True) for n in range(1, 100)]
+        holders = [HolderEntry(NodeId(bytes([n] * 16)), 4, complete=True) for n in range(1, 100)]
         monkeypatch.setattr(services.health, "measure_clock_skew", be_silent)
         monkeypatch.setattr(services.membership, "is_alive", lambda _node: True)
         started = trio.current_time()
@@ -424,7 +424,7 @@ def test_complete_copy_of_old_version_is_not_corrupt() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         signed = get_current(world, "n0", "report").signed
-        holder = HolderInfo(signed.publisher, pieces=1, complete=True)
+        holder = HolderEntry(signed.publisher, pieces=1, complete=True)
         locator = world.node("n1").services.locator
         [copy] = await locator.list_unavailable_copies(signed, [holder])
         assert not copy.is_corrupt
