@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import (
     AsyncIterator,
-    Awaitable,
     Callable,
     Collection,
     Iterable,
@@ -15,12 +14,12 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import filterfalse
-from math import inf
 
 import trio
 
 from gossipcache.errors import EntryNotFound, GossipcacheError, NodeUnreachable, TimedOut
 from gossipcache.model.ids import BlobId, NodeId, TaskId
+from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.net.interface import Peer, RpcTransport
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.schedule import (
@@ -249,36 +248,59 @@ class SchedulerClient:
         return HolderLookup(tuple(alive), covered, offline)
 
     async def find_copies(
-        self, task_ids: Iterable[TaskId], timeout_s: float, *, only_counted: bool = False
+        self, task_ids: Iterable[TaskId], *, only_counted: bool = False
     ) -> dict[TaskId, list[NodeId]]:
         """Return the nodes that have a copy of each task, sorted by ID.
 
-        Long lists are truncated, but keep the publisher. Tasks for which no replica responded are
-        omitted. The timeout applies to each request. For `only_counted`, see `CopiesRequest`.
+        All live replicas are queried concurrently, one batch at a time, until each is done or
+        fails. Long lists are truncated, but keep the publisher. Tasks for which no replica
+        responded are omitted. For `only_counted`, see `CopiesRequest`.
         """
         replicas = {task_id: self._get_replicas(task_id) for task_id in task_ids}
         rows: dict[TaskId, list[tuple[NodeId, ...]]] = {}
         without_quorum = set(replicas)
 
-        async def query_batch(replica: NodeId, batch: Sequence[TaskId]) -> int:
-            request = CopiesRequest(task_ids=tuple(batch), only_counted=only_counted)
-            response = await self._transport.request(replica, request, CopiesResponse, timeout_s)
-            for task_id, row in zip(batch, response.copies, strict=False):
-                if row is not None:
-                    rows.setdefault(task_id, []).append(row)
-                    if any(rows[task_id]) and len(rows[task_id]) > len(replicas[task_id]) // 2:
-                        without_quorum.discard(task_id)
-            return len(response.copies)
+        def add_row(task_id: TaskId, row: tuple[NodeId, ...]) -> None:
+            rows.setdefault(task_id, []).append(row)
+            if any(rows[task_id]) and len(rows[task_id]) > len(replicas[task_id]) // 2:
+                without_quorum.discard(task_id)
 
-        def get_wait_s() -> float:
-            if len(rows) < len(replicas):
-                return inf
-            return SLOW_REPLICA_WAIT_S if without_quorum else SLOW_REPLICA_QUORUM_WAIT_S
+        async def query_replica(replica: NodeId, remaining: list[TaskId]) -> None:
+            while remaining:
+                batch = tuple(remaining[:QUERY_BATCH_SIZE])
+                request = CopiesRequest(task_ids=batch, only_counted=only_counted)
+                try:
+                    response = await self._transport.request(
+                        replica, request, CopiesResponse, RPC_TIMEOUT_S
+                    )
+                except GossipcacheError:
+                    return
+                if not response.copies:
+                    return
+                # A response covers as many of the leading tasks as fit in it.
+                for task_id, row in zip(batch, response.copies, strict=False):
+                    if row is not None:
+                        add_row(task_id, row)
+                del remaining[: len(response.copies)]
+                if len(rows) == len(replicas):
+                    wait_s = SLOW_REPLICA_WAIT_S if without_quorum else SLOW_REPLICA_QUORUM_WAIT_S
+                    _shorten_deadline(nursery.cancel_scope, wait_s)
 
-        await self._query_in_batches(replicas, query_batch, get_wait_s)
+        async with trio.open_nursery() as nursery:
+            for replica, assigned in self._group_by_live_replica(replicas).items():
+                nursery.start_soon(query_replica, replica, assigned)
         return {
             task_id: self._merge_copies(rows[task_id]) for task_id in replicas if task_id in rows
         }
+
+    def _group_by_live_replica(
+        self, replicas: Mapping[TaskId, Sequence[NodeId]]
+    ) -> dict[NodeId, list[TaskId]]:
+        groups: dict[NodeId, list[TaskId]] = {}
+        for task_id, nodes in replicas.items():
+            for replica in filter(self._is_alive, nodes):
+                groups.setdefault(replica, []).append(task_id)
+        return groups
 
     def _merge_copies(self, rows: Sequence[tuple[NodeId, ...]]) -> list[NodeId]:
         # The head of each row goes first, because it may be the publisher.
@@ -286,48 +308,12 @@ class SchedulerClient:
         alive = [node for node in dict.fromkeys(ranked) if self._is_alive(node)]
         return sorted(alive[: max(MIN_COPIES_LIMIT, *map(len, rows))])
 
-    async def _query_in_batches(
-        self,
-        replicas: Mapping[TaskId, Sequence[NodeId]],
-        query_batch: Callable[[NodeId, Sequence[TaskId]], Awaitable[int]],
-        get_wait_s: Callable[[], float],
-    ) -> None:
-        """Query all live replicas concurrently, one batch at a time, until each is done or fails.
+    async def sample_tasks(self, kind: SampleKind) -> tuple[list[TaskId], int]:
+        """Return a random sample of our tasks of one kind, and their total.
 
-        Args:
-            replicas: The replicas of each task.
-            query_batch: Sends one request and returns how many of the leading tasks it covered.
-            get_wait_s: Returns how much longer to wait for slow replicas after a response.
+        Tasks are "spare" if they have spare copies or their record has changed. They are
+        "under_replicated" if this node should repair them. Only the latter have a total.
         """
-        tasks_by_replica: dict[NodeId, list[TaskId]] = {}
-        for task_id, nodes in replicas.items():
-            for replica in nodes:
-                tasks_by_replica.setdefault(replica, []).append(task_id)
-
-        async def query_replica(replica: NodeId, task_ids: list[TaskId]) -> None:
-            with suppress(GossipcacheError):
-                while task_ids:
-                    count = await query_batch(replica, task_ids[:QUERY_BATCH_SIZE])
-                    if not count:
-                        break
-                    del task_ids[:count]
-                    _shorten_deadline(nursery.cancel_scope, get_wait_s())
-
-        async with trio.open_nursery() as nursery:
-            for replica, task_ids in tasks_by_replica.items():
-                if self._is_alive(replica):
-                    nursery.start_soon(query_replica, replica, task_ids)
-
-    async def sample_spare(self, timeout_s: float) -> list[TaskId]:
-        """Return a random sample of our tasks that have spare copies or whose record changed."""
-        task_ids, _ = await self._sample_tasks("spare", timeout_s)
-        return task_ids
-
-    async def sample_under_replicated(self, timeout_s: float) -> tuple[list[TaskId], int]:
-        """Return a random sample of the tasks that this node should repair, and their total."""
-        return await self._sample_tasks("under_replicated", timeout_s)
-
-    async def _sample_tasks(self, kind: SampleKind, timeout_s: float) -> tuple[list[TaskId], int]:
         request = SampleTasksRequest(kind=kind)
         sampled: list[TaskId] = []
         totals: list[int] = []
@@ -335,7 +321,7 @@ class SchedulerClient:
         async def query_replica(replica: NodeId) -> None:
             with suppress(GossipcacheError):
                 response = await self._transport.request(
-                    replica, request, SampleTasksResponse, timeout_s
+                    replica, request, SampleTasksResponse, RPC_TIMEOUT_S
                 )
                 sampled.extend(response.task_ids)
                 totals.append(response.total)

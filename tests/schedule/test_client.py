@@ -524,9 +524,10 @@ async def test_batched_queries_cover_all_tasks_when_replica_hangs(
         await holder.flush_all(task_ids, 5.0)
     scenario.cluster.board.silence(REPLICA_1)
     with trio.fail_after(1.0):
-        copies = await scenario.seed.find_copies(task_ids, 5.0)
+        copies = await scenario.seed.find_copies(task_ids)
         assert copies == dict.fromkeys(task_ids, sorted((SEED, CHILD)))
-        assert set() < set(await scenario.seed.sample_spare(5.0)) <= set(task_ids)
+        spare, _ = await scenario.seed.sample_tasks("spare")
+        assert set() < set(spare) <= set(task_ids)
 
 
 async def test_find_copies_omits_task_when_no_replica_responds(
@@ -535,7 +536,7 @@ async def test_find_copies_omits_task_when_no_replica_responds(
     scenario = await start_scenario(nursery)
     for number in (101, 102, 103):
         scenario.cluster.kill(number)
-    assert await scenario.seed.find_copies([TASK.task_id], 5.0) == {}
+    assert await scenario.seed.find_copies([TASK.task_id]) == {}
 
 
 async def test_find_copies_keeps_publisher_when_truncated(
@@ -551,7 +552,7 @@ async def test_find_copies_keeps_publisher_when_truncated(
         holder.announce(make_entry(signed))
         await holder.flush(signed.task_id, 5.0)
     lowest = [identity(number).node_id for number in holders[: MIN_COPIES_LIMIT - 1]]
-    assert await scenario.child.find_copies([signed.task_id], 5.0) == {
+    assert await scenario.child.find_copies([signed.task_id]) == {
         signed.task_id: [*lowest, publisher.node_id]
     }
 
@@ -561,8 +562,8 @@ async def test_under_replicated_task_is_reported_only_by_first_live_replica(
 ) -> None:
     scenario = await start_scenario(nursery)
     scenario.cluster.publish(make_signed_manifest("a", copies=2))
-    assert await scenario.seed.sample_under_replicated(5.0) == ([TASK.task_id], 1)
+    assert await scenario.seed.sample_tasks("under_replicated") == ([TASK.task_id], 1)
     scenario.cluster.kill(101)
-    assert await scenario.seed.sample_under_replicated(5.0) == ([], 0)
+    assert await scenario.seed.sample_tasks("under_replicated") == ([], 0)
     scenario.cluster.dead.add(REPLICA_1)
-    assert await scenario.seed.sample_under_replicated(5.0) == ([TASK.task_id], 1)
+    assert await scenario.seed.sample_tasks("under_replicated") == ([TASK.task_id], 1)

@@ -148,7 +148,7 @@ class CopyConfirmer:
 
     async def _create_checks(self, required_counts: Mapping[Reference, int]) -> list[CopyCheck]:
         task_ids = [item.task_id for item, count in required_counts.items() if count]
-        copies = await self.scheduler_client.find_copies(task_ids, RPC_TIMEOUT_S)
+        copies = await self.scheduler_client.find_copies(task_ids)
         checks = []
         for item, count in required_counts.items():
             holders = self.select_holders(item, copies.get(item.task_id, ()))
