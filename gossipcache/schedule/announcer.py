@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import islice
+from math import inf
 
 from msgspec.structs import replace
 
@@ -101,7 +102,7 @@ class Announcer:
         """When a replica last reported a newer record than the one in our entry."""
         self._rebalance_queue: deque[TaskId] = deque()
         """Tasks whose replicas must be recomputed after a ring change."""
-        self._rebalance_at = float("inf")
+        self._rebalance_at = inf
 
     def announce(self, entry: AnnouncedTask, now: float) -> None:
         """Queue an announcement for a task.
@@ -269,7 +270,7 @@ class Announcer:
         The replica must have responded recently. Otherwise this node may have been suspended or
         partitioned, and may have missed a change.
         """
-        if now < self._changed_at.get(task_id, float("-inf")) + CHANGE_NOTICE_TTL_S:
+        if now < self._changed_at.get(task_id, -inf) + CHANGE_NOTICE_TTL_S:
             return False
         held = self._local_tasks.get(task_id)
         return held is not None and any(
@@ -279,11 +280,9 @@ class Announcer:
             for queue in self._queues.values()
         )
 
-    def next_timeout(self) -> float | None:
+    def next_timeout(self) -> float:
         """Return the monotonic time at which to call `handle_timeout`, which may be in the past."""
-        due = [self._rebalance_at, *(queue.next_send_at for queue in self._queues.values())]
-        earliest = min(at for at in due if at is not None)
-        return earliest if earliest < float("inf") else None
+        return min([self._rebalance_at, *(queue.next_send_at for queue in self._queues.values())])
 
     def handle_timeout(self, now: float) -> list[AnnouncerEffect]:
         """Continue any rebalancing, and return the requests that are due."""
@@ -292,8 +291,7 @@ class Announcer:
         effects: list[AnnouncerEffect] = []
         for replica, queue in list(self._queues.items()):
             queue.mark_due_tasks_ready(now)
-            due = queue.next_send_at
-            if due is not None and due <= now:
+            if queue.next_send_at <= now:
                 effects += self._start_next_request(replica, queue, now)
             if not (queue.assigned_count or queue.announced or queue.in_flight):
                 del self._queues[replica]
@@ -330,7 +328,7 @@ class Announcer:
             if task_id in self._local_tasks and self._update_replicas(task_id):
                 for replica in self._replicas[task_id]:
                     self._queues[replica].rejections.pop(task_id, None)
-        self._rebalance_at = now + REBALANCE_INTERVAL_S if self._rebalance_queue else float("inf")
+        self._rebalance_at = now + REBALANCE_INTERVAL_S if self._rebalance_queue else inf
 
     def _start_next_request(
         self, replica: NodeId, queue: AnnounceQueue, now: float
@@ -400,12 +398,12 @@ class AnnounceQueue:
     in_flight: AnnounceBatch | HeartbeatRequest | None = None
     needs_reset: bool = True
     failures: int = 0
-    retry_at: float = float("-inf")
-    heartbeat_at: float = float("inf")
+    retry_at: float = -inf
+    heartbeat_at: float = inf
 
     def schedule_task(self, task_id: TaskId, at: float) -> None:
         """Schedule a task to be sent at time `at`, unless it is already due earlier."""
-        if at < self.due_at.get(task_id, float("inf")):
+        if at < self.due_at.get(task_id, inf):
             self.due_at[task_id] = at
             heapq.heappush(self.timers, (at, task_id))
 
@@ -439,7 +437,7 @@ class AnnounceQueue:
     def record_success(self) -> None:
         """Reset the backoff."""
         self.failures = 0
-        self.retry_at = float("-inf")
+        self.retry_at = -inf
 
     def back_off(self, now: float, jitter: float) -> None:
         """Delay the next request with exponential backoff. `jitter` is a factor close to 1."""
@@ -460,12 +458,12 @@ class AnnounceQueue:
         self.schedule_task(task_id, now + delay * jitter)
 
     @property
-    def next_send_at(self) -> float | None:
-        """The time at which the next request is due, or None while one is in flight."""
+    def next_send_at(self) -> float:
+        """The time at which the next request is due, which is never while one is in flight."""
         if self.in_flight is not None:
-            return None
-        waiting: Iterable[float] = (
-            [float("-inf")] if self.ready else [at for at, _ in self.timers[:1]]
-        )
-        due = min([*waiting, self.heartbeat_at if self.announced else float("inf")])
-        return max(due, self.retry_at)
+            return inf
+        if self.ready:
+            return self.retry_at
+        task_at = self.timers[0][0] if self.timers else inf
+        heartbeat_at = self.heartbeat_at if self.announced else inf
+        return max(min(task_at, heartbeat_at), self.retry_at)

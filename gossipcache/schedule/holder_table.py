@@ -7,6 +7,7 @@ from collections import OrderedDict, deque
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import islice
+from math import inf
 
 from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.protocol.manifest import SignedManifest
@@ -235,11 +236,11 @@ class HolderTable:
         for _ in range(min(RECOUNT_BATCH_SIZE, len(self._recount_queue))):
             self._recount(self._recount_queue.popleft())
 
-    def next_timeout(self) -> float | None:
-        """Return the time at which a holder expires or `recount_next_batch` is due, if any."""
+    def next_timeout(self) -> float:
+        """Return the time at which a holder expires or `recount_next_batch` is due."""
         if self._recount_queue:
-            return float("-inf")
-        return next((holder.expires_at for holder in self._nodes.values()), None)
+            return -inf
+        return next((holder.expires_at for holder in self._nodes.values()), inf)
 
     def list_expired(self, now: float) -> tuple[NodeId, ...]:
         """Return the nodes whose holder has expired. The caller must `mark_offline` each one."""
@@ -314,7 +315,7 @@ class HolderTable:
         for other in self._holders.get(task_id, ()):
             shortage = other.under_replicated.get(task_id)
             if shortage:
-                shortage.due_at = float("-inf")  # A drained or corrupt copy will not return.
+                shortage.due_at = -inf  # A drained or corrupt copy will not return.
 
     def _remove_node(self, node_id: NodeId) -> _Holder:
         """Remove a node's entries from the table and return them."""

@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import islice
+from math import inf
 from typing import Any, Literal, NamedTuple, TypeVar
 
 from gossipcache.errors import Busy, ProtocolError
@@ -359,13 +360,12 @@ class Scheduler:
             for effect in self._close_deleted_session(child)
         ]
 
-    def next_timeout(self) -> float | None:
-        """Return the monotonic time at which to call `handle_timeout`, if any."""
+    def next_timeout(self) -> float:
+        """Return the monotonic time at which to call `handle_timeout`, or infinity."""
         while self._reassignments and self._get_scheduled_child(self._reassignments[0]) is None:
             heapq.heappop(self._reassignments)
-        reassignment = self._reassignments[0][0] if self._reassignments else None
-        expiry = self.holders.next_timeout()
-        return min((at for at in (reassignment, expiry) if at is not None), default=None)
+        reassignment = self._reassignments[0][0] if self._reassignments else inf
+        return min(reassignment, self.holders.next_timeout())
 
     def handle_timeout(self, now: float) -> list[PushAssignment]:
         """Expire holders and sessions, and run the reassignments that are due."""
@@ -418,7 +418,7 @@ class Scheduler:
 
     def _close_session(self, child: ChildSession) -> None:
         self._assigner.remove_child(child)
-        child.reassign_at = float("inf")
+        child.reassign_at = inf
         self._sessions.remove(child)
 
     def _ban_failed_parent(self, child: ChildSession, parent: NodeId, now: float) -> None:

@@ -218,13 +218,13 @@ class SessionState:
 
     # Timers
 
-    def next_timeout(self) -> float | None:
+    def next_timeout(self) -> float:
         """Return the monotonic time at which to call `next_request`, which may be in the past.
 
-        Returns None while a request is in flight or after the task was deleted.
+        Returns infinity while a request is in flight or after the task was deleted.
         """
         if self._in_flight is not None or self.is_deleted:
-            return None
+            return inf
         return min(self._select_replica_at, self._next_report_time())
 
     def next_request(self, now: float) -> SendSessionRequest | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
+from math import inf
 from typing import Protocol
 
 from gossipcache.errors import NotReady
@@ -124,8 +125,8 @@ class ChildSession:
     have: int
     """Bitmap of the pieces that the child has."""
     expires_at: float
-    registered_at: float = float("-inf")
-    last_progress_at: float = float("-inf")
+    registered_at: float = -inf
+    last_progress_at: float = -inf
     """When the child last reported a new piece."""
     need: PieceNeed = field(default_factory=PieceNeed)
     zone: str = ""
@@ -141,8 +142,8 @@ class ChildSession:
     """Distance in hops from a complete holder."""
     is_complete: bool = False
     """Whether the child has finished downloading and we are waiting for its announcement."""
-    last_assigned_at: float = float("-inf")
-    reassign_at: float = float("inf")
+    last_assigned_at: float = -inf
+    reassign_at: float = inf
     banned: dict[NodeId, ParentBan] = field(default_factory=dict)
 
     @property

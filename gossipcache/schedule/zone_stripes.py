@@ -12,6 +12,7 @@ of the progress that its fetcher reports.
 from __future__ import annotations
 
 from collections import Counter
+from math import inf
 from typing import NamedTuple
 
 from gossipcache.protocol.bitmap import stripes_to_bitmap
@@ -36,8 +37,8 @@ class ZoneStripes:
 
     def __init__(self) -> None:
         self._fetchers: list[ChildSession | None] = [None] * STRIPE_COUNT
-        self._assigned_at = [float("-inf")] * STRIPE_COUNT
-        self._trial_until = [float("-inf")] * STRIPE_COUNT
+        self._assigned_at = [-inf] * STRIPE_COUNT
+        self._trial_until = [-inf] * STRIPE_COUNT
         """The end of the grace period for each stripe that a starved child took over."""
         self._progress: dict[ChildSession, list[_StripeProgress]] = {}
         """Each child's reported progress, per stripe."""
@@ -106,7 +107,7 @@ class ZoneStripes:
         """Make `child` the stripe's fetcher, and return the previous one as an ordered set."""
         previous_fetcher = self._fetchers[stripe]
         self._fetchers[stripe], self._assigned_at[stripe] = child, now
-        self._trial_until[stripe] = float("-inf")
+        self._trial_until[stripe] = -inf
         return {} if previous_fetcher is None else {previous_fetcher: None}
 
     def _list_stripes(self, child: ChildSession) -> list[int]:

@@ -11,7 +11,6 @@ other exception is a bug: it is logged with a traceback, which also fails a simu
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from itertools import islice
@@ -332,12 +331,12 @@ class Wakeup:
         """Wake the waiter. If no task is waiting, the next wait returns immediately."""
         self._event.set()
 
-    async def wait_until(self, deadline: float | None) -> bool:
+    async def wait_until(self, deadline: float) -> bool:
         """Wait for `notify` or until `deadline`, and return whether `notify` was called.
 
-        `deadline` is on Trio's clock. None waits indefinitely.
+        `deadline` is on Trio's clock.
         """
-        with trio.move_on_at(math.inf if deadline is None else deadline):
+        with trio.move_on_at(deadline):
             await self._event.wait()
         was_notified = self._event.is_set()
         self._event = trio.Event()

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Hashable
+from math import inf
 from typing import Generic, TypeVar
 
 from gossipcache.model.ids import NodeId
@@ -102,15 +103,15 @@ class UploadSlots(Generic[T]):
         running = self._running.items()
         return [child for (child, _), since in running if now < since + threshold_s]
 
-    def next_timeout(self, now: float) -> float | None:
-        """Return the time at which to call `grant` again, or None if there is no need.
+    def next_timeout(self, now: float) -> float:
+        """Return the time at which to call `grant` again, or infinity if there is no need.
 
         This is when the next running upload will be considered slow.
         """
         if not self._waiting or len(self._running) >= self.capacity:
-            return None
+            return inf
         ends = (since + self._slow_threshold_s for since in self._running.values())
-        return min((at for at in ends if at > now), default=None)
+        return min((at for at in ends if at > now), default=inf)
 
     def record_duration(self, seconds: float, size_bytes: int = 0) -> None:
         """Add the duration and size of a piece upload to the moving averages.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Iterable
 from itertools import pairwise
@@ -71,7 +72,7 @@ class AnnouncerHarness:
         """Advance the clock, acknowledging every request, and return the requests."""
         sent: list[SendToReplica] = []
         end = self.now + seconds
-        while (due := self.announcer.next_timeout()) is not None and due <= end:
+        while (due := self.announcer.next_timeout()) <= end:
             self.now = max(self.now, due)
             for effect in self.poll():
                 assert isinstance(effect, SendToReplica)
@@ -199,7 +200,7 @@ def test_unannounced_task_is_not_withdrawn() -> None:
     holder.announcer.announce(make_entry(TASK), 0.0)
     holder.announcer.withdraw(TASK.task_id)
     assert holder.poll() == []
-    assert holder.announcer.next_timeout() is None
+    assert holder.announcer.next_timeout() == math.inf
 
 
 def test_heartbeat_covers_only_that_replicas_entries(holder: AnnouncerHarness) -> None:
@@ -294,7 +295,7 @@ def test_failed_batch_is_retried_with_backoff() -> None:
     times: list[float] = []
     for _ in range(5):
         due = holder.announcer.next_timeout()
-        assert due is not None
+        assert due < math.inf
         holder.now = max(holder.now, due)
         times.append(holder.now)
         sent = get_single_batch(holder.poll())
@@ -453,7 +454,7 @@ def test_is_confirmed_allows_grace_period_for_heartbeat() -> None:
     holder.announcer.announce(make_entry(TASK), 0.0)
     holder.advance(0.0)
     due = holder.announcer.next_timeout()
-    assert due is not None
+    assert due < math.inf
     assert holder.announcer.is_recently_acknowledged(TASK.task_id, due + HEARTBEAT_GRACE_S)
     assert not holder.announcer.is_recently_acknowledged(
         TASK.task_id, due + 1.1 * HEARTBEAT_GRACE_S
@@ -462,7 +463,7 @@ def test_is_confirmed_allows_grace_period_for_heartbeat() -> None:
 
 def test_failed_heartbeats_do_not_renew_confirmation(holder: AnnouncerHarness) -> None:
     end = holder.now + 60.0
-    while (due := holder.announcer.next_timeout()) is not None and due <= end:
+    while (due := holder.announcer.next_timeout()) <= end:
         holder.now = due
         for heartbeat in holder.poll():
             assert isinstance(heartbeat, SendToReplica)

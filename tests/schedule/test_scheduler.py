@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import pytest
@@ -133,7 +134,7 @@ def advance(replica: SchedulerHarness, seconds: float) -> list[PushAssignment]:
     """Advance the clock and return the assignments that were pushed."""
     pushes: list[PushAssignment] = []
     end = replica.now + seconds
-    while (due := replica.scheduler.next_timeout()) is not None and due <= end:
+    while (due := replica.scheduler.next_timeout()) <= end:
         replica.now = max(replica.now, due)
         pushes += replica.scheduler.handle_timeout(replica.now)
     replica.now = end
@@ -1050,7 +1051,7 @@ class TestSessions:
         replica.register(CHILDREN[0], TASK, 1)
         advance(replica, HEARTBEAT_TIMEOUT_S + 1)
         assert send_report(replica, CHILDREN[0], 2).status == "unregistered"
-        assert replica.scheduler.next_timeout() is None
+        assert replica.scheduler.next_timeout() == math.inf
 
     def test_new_session_replaces_previous_one(self, replica: SchedulerHarness) -> None:
         replica.register(CHILDREN[0], TASK)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 from typing import Literal
 
@@ -172,7 +173,7 @@ def test_session_returns_to_its_owner_after_the_backoff() -> None:
     harness = SessionHarness()
     state = harness.fail_over()
     retry_at = state.next_timeout()
-    assert retry_at is not None
+    assert retry_at < math.inf
     assert retry_at < 2 * INITIAL_BACKOFF_S
     assert harness.expect_request(retry_at).replica == OWNER
     state.on_response(SessionResponse(status="assigned", version=1, parents=(OTHER,)), retry_at)
@@ -244,7 +245,7 @@ def test_backoff_grows_to_maximum_and_resets_on_success() -> None:
         harness.expect_request(now)
         harness.state.on_request_failed(now)
         assert harness.state.next_request(now) is None
-        return (harness.state.next_timeout() or 0.0) - now
+        return harness.state.next_timeout() - now
 
     delays = [measure_backoff_s(100.0 * number) for number in range(9)]
     assert delays[4] > 4 * INITIAL_BACKOFF_S
@@ -273,7 +274,7 @@ def test_replicas_are_retried_after_backoff_when_all_fail() -> None:
         harness.state.on_request_failed(0.0)
     assert harness.state.next_request(0.0) is None
     retry_at = harness.state.next_timeout()
-    assert retry_at is not None
+    assert retry_at < math.inf
     assert 0.0 < retry_at < 1.0
     assert harness.expect_request(retry_at).replica in harness.replicas
 

@@ -95,7 +95,7 @@ class SwarmSimulation:
         for _ in range(20_000):
             timeout = self.core.next_timeout()
             due = self._due[0][0] if self._due else float("inf")
-            following = max(self.now, min(due, float("inf") if timeout is None else timeout))
+            following = max(self.now, min(due, timeout))
             if self.finished_at or self.timed_out_at or following > until:
                 return self
             self.now = following

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 
 import pytest
@@ -118,7 +119,7 @@ def test_slow_upload_does_not_count_toward_target_concurrency() -> None:
     due = slots.next_timeout(0.1)
     assert due == 0.1 * SLOW_UPLOAD_FACTOR
     assert slots.grant(due) == [TARGET_CONCURRENT_UPLOADS + 1]
-    assert slots.next_timeout(due) is None, "no more than the limit"
+    assert slots.next_timeout(due) == math.inf, "no more than the limit"
 
 
 moves = st.lists(
@@ -195,7 +196,7 @@ def test_slow_threshold_is_multiple_of_typical_duration() -> None:
     slots.request(A, "a2")
     slots.request(B, "b1")
     assert slots.grant(102.0) == ["a2"]
-    assert slots.next_timeout(102.0) is None, "the slot is not free"
+    assert slots.next_timeout(102.0) == math.inf, "the slot is not free"
     slots.capacity = 2
     assert slots.grant(102.0) == ["b1"]
     slots.request(C, "c1")

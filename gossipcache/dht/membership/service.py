@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import math
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
@@ -215,7 +214,6 @@ class MembershipService:
         self._transport = DatagramTransport(security, metrics)
         self._timer_scope = trio.CancelScope()
         """The scope in which the timer loop sleeps. Changing its deadline reschedules the loop."""
-        self._timer_deadline = math.inf
         self._ring_members: set[NodeId] = set()
         self._roles = frozenset[str](config.roles)
         self._ring = Ring()
@@ -296,7 +294,6 @@ class MembershipService:
             verify_limiter=self._verify_limiter,
         )
         self._transport.datagrams = datagrams
-        self._timer_deadline = _get_next_deadline(core)
         self.last_names = {each.node_id: each.name for each in saved.listed}
         if self._trust.cluster.requires_admission:  # Otherwise a redial could merge two clusters.
             self.absent = AbsentMembers(saved.last_seen)
@@ -627,7 +624,7 @@ class MembershipService:
                 case RenewLease(node):
                     self._start_background_task(self._renew_lease, node)
         if self._core is not None:
-            self._reschedule_timer(_get_next_deadline(self._core))
+            self._timer_scope.deadline = self._core.next_timeout()
 
     def _route_datagram(self, address: Address, key: PublicKey | None) -> Address:
         """Replace a member's primary address with the one that its connection uses.
@@ -684,13 +681,9 @@ class MembershipService:
 
     async def _timer_loop(self, core: SwimCore) -> None:
         while True:
-            with trio.CancelScope(deadline=self._timer_deadline) as self._timer_scope:
+            with trio.CancelScope(deadline=core.next_timeout()) as self._timer_scope:
                 await trio.sleep_forever()
             self._apply_effects(core.handle_timeout(trio.current_time()))
-
-    def _reschedule_timer(self, deadline: float) -> None:
-        if deadline != self._timer_deadline:
-            self._timer_deadline = self._timer_scope.deadline = deadline
 
     async def _finish_join(self) -> None:
         """Join through a member that contacted us first, because we never dial a live seed."""
@@ -807,8 +800,3 @@ async def keepalive_loop(rpc: RpcTransport, membership: MembershipService, me: N
             with trio.move_on_after(KEEPALIVE_INTERVAL_S):
                 while get_endpoints() == endpoints:
                     version = await membership.wait_for_change(version)
-
-
-def _get_next_deadline(core: SwimCore) -> float:
-    due = core.next_timeout()
-    return math.inf if due is None else due

@@ -11,6 +11,7 @@ import random
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import replace
+from math import inf
 from typing import Any
 
 from gossipcache.dht.membership.broadcast import GOSSIP_PERIOD_INTERVALS, BroadcastQueue
@@ -79,8 +80,8 @@ class MembershipState:
         self._emit = emit
         self._suspicions: dict[NodeId, Suspicion] = {}
         self._members_per_invite: Counter[bytes] = Counter()
-        self._next_key_check_at = float("-inf")
-        self._next_refutation_at = float("-inf")
+        self._next_key_check_at = -inf
+        self._next_refutation_at = -inf
         self._max_foreign_incarnation = 0
         """The highest incarnation seen in a record that another process signed with our key."""
         self._last_accused_incarnation = 0

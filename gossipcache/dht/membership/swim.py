@@ -163,7 +163,7 @@ class SwimCore:
         """This node's own member entry."""
         return self.table.me
 
-    def next_timeout(self) -> float | None:
+    def next_timeout(self) -> float:
         """Return the time at which `handle_timeout` must next be called."""
         return self._timers.next_deadline()
 
@@ -230,8 +230,7 @@ class SwimCore:
         the socket buffer. Rather than fail every probe, we postpone all timers and raise the local
         health score. This never happens twice in a row, so an overloaded node still makes progress.
         """
-        due = self._timers.next_deadline()
-        lag_s = 0.0 if due is None else now - due
+        lag_s = now - self._timers.next_deadline()
         self._timers_postponed = lag_s > MAX_TIMER_LAG_S and not self._timers_postponed
         if self._timers_postponed:
             self._timers.postpone_all(lag_s + MAX_TIMER_LAG_S)

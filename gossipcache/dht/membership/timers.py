@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+from math import inf
 from typing import Literal
 
 from gossipcache.model.ids import NodeId
@@ -55,9 +56,9 @@ class TimerHeap:
         if self._orders.pop(key, None) is not None:
             self._pop_stale()
 
-    def next_deadline(self) -> float | None:
-        """Return the earliest deadline, or None if no timer is set."""
-        return self._heap[0][0] if self._heap else None
+    def next_deadline(self) -> float:
+        """Return the earliest deadline, or infinity if no timer is set."""
+        return self._heap[0][0] if self._heap else inf
 
     def pop_due(self, now: float) -> TimerKey | None:
         """Remove and return the key of the earliest expired timer, if any."""

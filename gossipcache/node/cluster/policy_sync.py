@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from math import inf
 from pathlib import PurePath
 from typing import Any
 
@@ -155,7 +156,7 @@ class PolicyService:
 
     async def _broadcast_loop(self) -> None:
         while True:
-            await self._broadcast_needed.wait_until(None)
+            await self._broadcast_needed.wait_until(inf)
             await self._broadcast_policy()
 
     async def sync_policy_with(self, node: NodeId, digest: int) -> None:
@@ -210,7 +211,7 @@ class PolicyService:
     async def _save_loop(self) -> None:
         while True:
             await self.save()  # If this fails, the supervisor restarts the loop.
-            await self._save_needed.wait_until(None)
+            await self._save_needed.wait_until(inf)
 
     async def save(self, *, force: bool = False) -> None:
         """Write the credentials file if it has changed. Raises `OSError` or `NoSpace`."""

@@ -325,7 +325,7 @@ class Replayer:
                 self._scanned_epoch = epoch
             if self._unconfirmed:
                 return
-            await self._unconfirmed_wakeup.wait_until(None)
+            await self._unconfirmed_wakeup.wait_until(math.inf)
 
     async def find_outside_epoch(self, epoch: int) -> list[TaskId]:
         """Return the tasks with a deletion or current reference that `epoch` has not confirmed."""
@@ -347,7 +347,7 @@ class Replayer:
     async def restore_unknown(self, count: int) -> list[TaskId]:
         """Restore or offer up to `count` queued tasks, and return those to reconcile."""
         while not self._unknown:
-            await self._unknown_wakeup.wait_until(None)
+            await self._unknown_wakeup.wait_until(math.inf)
         batch = list(islice(self._unknown, count))
         degraded: list[TaskId] = []
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+import math
 import random
 from collections.abc import Callable, Iterable
 from dataclasses import replace
@@ -328,8 +329,8 @@ class VirtualCluster:
 
     def _schedule(self, number: int) -> None:
         core = self.cores.get(number)
-        due = None if core is None else core.next_timeout()
-        if due is None or self._wakes.get(number, float("inf")) <= due:
+        due = math.inf if core is None else core.next_timeout()
+        if self._wakes.get(number, float("inf")) <= due:
             return
         self._wakes[number] = due
         self._call_at(due, lambda: self._wake(number, due))

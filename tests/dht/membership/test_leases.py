@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 
 import pytest
@@ -231,7 +232,7 @@ def test_peer_does_not_retry_early_when_connections_are_refused(
     for number in SCHEDULERS:
         assert core.on_connection_refused(node_id(number), cluster.now) == []
         assert core.on_port_unreachable(cluster.cores[number].me.address, cluster.now) == []
-    assert (core.next_timeout() or 0) > cluster.now
+    assert cluster.now < core.next_timeout() < math.inf
 
 
 def test_adding_peer_does_not_extend_other_leases() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import random
 from dataclasses import replace
 
@@ -268,7 +267,7 @@ def measure_health_score(cluster: VirtualCluster, number: int) -> int:
     now = cluster.now
     core.on_port_unreachable(make_profile(target).address, now)
     while cluster.get_state(number, target) == "alive":
-        now = max(now, core.next_timeout() or math.inf)
+        now = max(now, core.next_timeout())
         core.handle_timeout(now)
     return round((now - cluster.now) / cluster.config.probe_interval_s) - 1
 
@@ -883,7 +882,7 @@ def test_ack_from_unrelated_node_is_ignored(sender: int, state: str) -> None:
     ack = Ack(cluster_id=CLUSTER_ID, sender=node_id(sender), sequence=ping.sequence)
     core.handle_datagram(ack, SOURCE_ADDRESS, cluster.now)
     deadline = cluster.now + cluster.config.probe_interval_s
-    while (due := core.next_timeout()) is not None and due <= deadline:
+    while (due := core.next_timeout()) <= deadline:
         core.handle_timeout(due)
     assert cluster.get_state(0, 1) == state
 
@@ -1060,7 +1059,7 @@ def test_late_timer_extends_probe_deadline() -> None:
     core, now = cluster.cores[0], cluster.now
     effects: list[SwimEffect] = []
     while not any(isinstance(getattr(e, "message", None), Ping) for e in effects):
-        now = core.next_timeout() or now
+        now = core.next_timeout()
         effects = core.handle_timeout(now)
     core.handle_timeout(now + 0.5)
     # A punctual timer would fail the probe one second after the ping.

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from gossipcache.dht.membership.timers import TimerHeap, TimerKey
 
 
@@ -22,7 +24,7 @@ def test_equal_deadlines_fire_in_insertion_order() -> None:
     timers.cancel(cancelled)
     assert pop_all_due(timers, 0.9) == []
     assert pop_all_due(timers, 1.0) == [first, second, moved]
-    assert timers.next_deadline() is None
+    assert timers.next_deadline() == math.inf
 
 
 def test_postpone_all_shifts_every_deadline() -> None:

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import math
 import random
 
 import pytest
@@ -230,7 +231,7 @@ def test_next_piece_is_requested_as_soon_as_rate_limit_allows() -> None:
         assert core.next_timeout() == 100.0 * index, "until then nothing is missed"
         assert requested_pieces(core.handle_timeout(100.0 * index)) == [index]
     due = core.next_timeout()
-    assert due is not None
+    assert due < math.inf
     assert due > 300.0, "nothing is left to ask for"
 
 
@@ -486,7 +487,7 @@ def test_unsuggested_pieces_are_requested_after_suggestion_timeout() -> None:
     assert core.next_timeout() == UNMEASURED_SUGGESTION_S
     assert {type(effect) for effect in core.handle_timeout(UNMEASURED_SUGGESTION_S)} == {FetchPiece}
     timeout = core.next_timeout()
-    assert timeout is not None
+    assert timeout < math.inf
     assert timeout > UNMEASURED_SUGGESTION_S
 
 
@@ -813,7 +814,7 @@ def test_queueing_and_opening_store_do_not_count_as_stall() -> None:
     assert swarm.finished_at is not None
     core = DownloadCore(CONFIG, swarm.manifest.manifest.blob, BUDGET, random.Random(0))
     core.handle_event(DigestTreeReady(), 0.0)
-    assert core.next_timeout() is None, "the store is being opened, however long that takes"
+    assert core.next_timeout() == math.inf, "the store is being opened, however long that takes"
 
 
 def test_busy_parent_retry_is_jittered() -> None:
@@ -823,7 +824,7 @@ def test_busy_parent_retry_is_jittered() -> None:
         core.handle_event(ParentsAssigned((A,)), 0.0)
         core.handle_event(ParentRefused(A, "busy"), 0.0)
         opened_at.add(due := core.next_timeout())
-        assert due is not None
+        assert due < math.inf
         assert 1.0 <= due <= 1.5
         assert core.handle_timeout(due) == [ConnectToParent(A, 1)]
     assert len(opened_at) == 5
@@ -831,7 +832,7 @@ def test_busy_parent_retry_is_jittered() -> None:
 
 def run_until_reconnect(core: DownloadCore) -> float:
     """Advance the core until it reconnects to A, and return that time."""
-    while (due := core.next_timeout()) is not None:
+    while (due := core.next_timeout()) < math.inf:
         if ConnectToParent(A, 1) in core.handle_timeout(due):
             return due
     raise AssertionError("A is not opened again")
