@@ -54,6 +54,7 @@ from gossipcache.schedule.signing import sign_announcement
 from gossipcache.schedule.swarm_state import RingView
 from gossipcache.system.concurrency import (
     BackgroundTasks,
+    Notifier,
     Wakeup,
     log_errors,
     run_and_log_errors,
@@ -127,7 +128,7 @@ class SchedulerClient:
         self._on_unknown = on_unknown
         self._announcer = Announcer(self._get_replicas, is_alive, env.rng)
         self._wakeup = Wakeup()
-        self._request_finished = trio.Event()
+        self._request_finished = Notifier()
         self._sessions: dict[int, SchedulerSession] = {}
         self._last_session_id = 0
         self._ring_digest: bytes | None = None
@@ -386,8 +387,7 @@ class SchedulerClient:
         # This is a no-op after a response. After an error, it unblocks the replica's queue.
         self._announcer.on_failure(sent, trio.current_time())
         self._wakeup.notify()
-        self._request_finished.set()
-        self._request_finished = trio.Event()
+        self._request_finished.notify_all()
 
     async def _send_request(self, sent: SendToReplica) -> AnnounceResponse | HeartbeatResponse:
         replica, message = sent.replica, sent.message
@@ -455,7 +455,7 @@ class SchedulerSession:
             None,
             NO_CROSS_ZONE_PLAN,
         )
-        self._assignment_changed = trio.Event()
+        self._assignment_changed = Notifier()
 
     async def next_parents(self) -> tuple[NodeId, ...]:
         while self._assignment == self._last_returned and not self._state.is_deleted:
@@ -535,8 +535,7 @@ class SchedulerSession:
     def _notify_waiters(self) -> None:
         """Wake callers of `next_parents` if the assignment changed or the task was deleted."""
         if self._assignment != self._last_returned or self._state.is_deleted:
-            self._assignment_changed.set()
-            self._assignment_changed = trio.Event()
+            self._assignment_changed.notify_all()
         if self._state.is_deleted:
             self._wakeup.notify()
 

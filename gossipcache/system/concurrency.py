@@ -343,6 +343,21 @@ class Wakeup:
         return was_notified
 
 
+class Notifier:
+    """A notification for any number of waiters. Unlike a `Wakeup`, it is lost if none waits."""
+
+    def __init__(self) -> None:
+        self._event = trio.Event()
+
+    def notify_all(self) -> None:
+        self._event.set()
+        self._event = trio.Event()
+
+    async def wait(self) -> None:
+        """Wait for the next call of `notify_all`."""
+        await self._event.wait()
+
+
 class ThreadStartError(RuntimeError):
     """No thread could start. Unlike after other errors, the work is known not to have run."""
 

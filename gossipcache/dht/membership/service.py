@@ -66,7 +66,7 @@ from gossipcache.protocol.messages.membership import (
     TcpPingResponse,
 )
 from gossipcache.protocol.signing import Identity, PublicKey, Signed
-from gossipcache.system.concurrency import BackgroundTasks, log_errors, supervise
+from gossipcache.system.concurrency import BackgroundTasks, Notifier, log_errors, supervise
 from gossipcache.system.env import DatagramRefused, DatagramSocket, Env
 from gossipcache.system.metrics import Metrics
 from gossipcache.system.rate_limit import PerSourceRateLimiter
@@ -227,7 +227,7 @@ class MembershipService:
         """The members that this process has removed because they were revoked."""
         self.last_names: dict[NodeId, str] = {}
         """The names of saved members and of schedulers, for when the member list lacks them."""
-        self._changed = trio.Event()
+        self._changed = Notifier()
         self._changed_at = 0.0
         self._down_since: dict[NodeId, float] = {}
         self._outages: dict[NodeId, tuple[float, MemberState]] = {}
@@ -674,8 +674,7 @@ class MembershipService:
         self.version += 1
         self._changed_at = trio.current_time()
         self._cached_members = self._cached_schedulers = None
-        self._changed.set()
-        self._changed = trio.Event()
+        self._changed.notify_all()
 
     # Background loops
 

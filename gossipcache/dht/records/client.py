@@ -87,7 +87,7 @@ from gossipcache.protocol.messages.records import (
     WriteResult,
     split_into_messages,
 )
-from gossipcache.system.concurrency import for_each_concurrent, result_or_error
+from gossipcache.system.concurrency import Notifier, for_each_concurrent, result_or_error
 from gossipcache.system.env import Env
 
 READ_HEDGE_DELAY_S, WRITE_HEDGE_DELAY_S = 0.2, 0.5
@@ -203,7 +203,7 @@ class RecordClient:
         self._directory = directory
         self._permissions = permissions
         self._local_replica = local_replica
-        self._ring_changed = trio.Event()
+        self._ring_changed = Notifier()
         """Set when schedulers join or leave, which may give a record a new owner."""
         self._schedulers: tuple[NodeId, ...] = ()
         self._request_scopes = WeakKeyDictionary[trio.CancelScope, None]()
@@ -248,8 +248,7 @@ class RecordClient:
             # asked again, it says at once which records are degraded.
             for scope in self._request_scopes:
                 scope.cancel()
-        self._ring_changed.set()
-        self._ring_changed = trio.Event()
+        self._ring_changed.notify_all()
 
     @property
     def write_quorum(self) -> int:

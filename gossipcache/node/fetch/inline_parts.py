@@ -26,7 +26,7 @@ from gossipcache.protocol.messages.transfer import (
     InlinePartRequest,
     InlinePartResponse,
 )
-from gossipcache.system.concurrency import map_concurrent
+from gossipcache.system.concurrency import Notifier, map_concurrent
 from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.limits import TransferLimits
@@ -61,7 +61,7 @@ class InlinePartClient:
         self._transport = transport
         self._limits = limits
         self._windows = LRUCache[NodeId, trio.CapacityLimiter](MAX_TABLE_ENTRIES)
-        self._window_drained = trio.Event()
+        self._window_drained = Notifier()
 
     async def fetch(self, source: PartSource, blob_id: BlobId, size: int) -> bytes:
         """Return the unverified content of a blob.
@@ -92,8 +92,7 @@ class InlinePartClient:
             with trio.move_on_after(GROUP_COMMIT_DELAY_S):
                 await self._window_drained.wait()
         else:
-            self._window_drained.set()
-            self._window_drained = trio.Event()
+            self._window_drained.notify_all()
         return b"".join(parts)
 
     def _has_faster_holder(self, source: PartSource) -> bool:

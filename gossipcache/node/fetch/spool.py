@@ -24,6 +24,7 @@ from gossipcache.protocol.messages.transfer import (
     SpoolReadRequest,
     SpoolReadResponse,
 )
+from gossipcache.system.concurrency import Notifier
 from gossipcache.system.env import Env
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.metrics import Metrics
@@ -39,15 +40,14 @@ class Spool:
 
     file: DiskFile
     size: int = 0
-    extended: trio.Event = field(default_factory=trio.Event)
+    extended: Notifier = field(default_factory=Notifier)
     lock: trio.Lock = field(default_factory=trio.Lock)
     """Keeps `file` from being closed during a read."""
 
     def extend(self, size_bytes: int) -> None:
         """Record that `size_bytes` more have been written."""
         self.size += size_bytes
-        self.extended.set()
-        self.extended = trio.Event()
+        self.extended.notify_all()
 
 
 @dataclass
@@ -62,7 +62,7 @@ class SpoolRegistry:
 
     def __post_init__(self) -> None:
         self._spools: dict[TaskId, Spool] = {}
-        self._spool_opened = trio.Event()
+        self._spool_opened = Notifier()
         self.transport.register_handler(SpoolReadRequest, self._handle_request)
 
     @asynccontextmanager
@@ -70,8 +70,7 @@ class SpoolRegistry:
         """Make the file that an import is writing readable under `key`, for the block."""
         run = self.env.workers.run
         spool = self._spools[key] = Spool(await run(partial(self.env.disk.open, path, "read")))
-        self._spool_opened.set()
-        self._spool_opened = trio.Event()
+        self._spool_opened.notify_all()
         try:
             yield spool
         finally:

@@ -28,7 +28,7 @@ from gossipcache.protocol.bitmap import (
 )
 from gossipcache.protocol.messages.schedule import PieceNeed
 from gossipcache.protocol.swarm import NO_CROSS_ZONE_PLAN, PieceReport
-from gossipcache.system.concurrency import unwrap_single_error
+from gossipcache.system.concurrency import Notifier, unwrap_single_error
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.transfer.download.events import DemandChanged
 from gossipcache.transfer.download.progress import (
@@ -92,7 +92,7 @@ class DownloadHandle:
         self._present = 0
         self._outcome: DownloadResult | BaseException | None = None
         self._written: DownloadResult | None = None
-        self._changed = trio.Event()
+        self._changed = Notifier()
 
     @property
     def have(self) -> PieceSet:
@@ -178,14 +178,14 @@ class DownloadHandle:
             self._present |= present
         if progress is not None and self._on_progress is not None:
             self._on_progress(progress)
-        self._wake_waiters()
+        self._changed.notify_all()
 
     def notify_written(self, outcome: DownloadResult) -> None:
         """Mark the blob as complete but not yet durable."""
         self._written = outcome
         self._is_started = True
         self._present = full_bitmap(self._piece_count)
-        self._wake_waiters()
+        self._changed.notify_all()
 
     def notify_finished(self, outcome: DownloadResult | BaseException) -> None:
         """Deliver the final result or error of the download. The first one counts."""
@@ -194,11 +194,7 @@ class DownloadHandle:
         self._outcome = outcome
         if isinstance(outcome, DownloadResult):
             self.notify_written(outcome)
-        self._wake_waiters()
-
-    def _wake_waiters(self) -> None:
-        self._changed.set()
-        self._changed = trio.Event()
+        self._changed.notify_all()
 
 
 class _FixedParent:
