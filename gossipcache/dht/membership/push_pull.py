@@ -147,12 +147,11 @@ class PushPull:
 
         Anyone may have that address by now, so a failure says nothing about this node.
         """
-        core = self._running_core
         with suppress(GossipcacheError):
             peer, opened = await self._rpc.request_address(
-                address, self._build_open_request(core), SyncOpenResponse, SYNC_REQUEST_TIMEOUT_S
+                address, self._build_open_request(), SyncOpenResponse, SYNC_REQUEST_TIMEOUT_S
             )
-            await self._exchange_member_lists(core, peer.node_id, opened, rebroadcast=True)
+            await self._exchange_member_lists(peer.node_id, opened, rebroadcast=True)
 
     async def _join_dns_seed(self, seed: Address) -> None:
         """Resolve a DNS seed and join every address that is not already a live member.
@@ -199,7 +198,7 @@ class PushPull:
         rebroadcast = not (isinstance(target, Address) and core.table.is_alone)
         was_reached = True
         try:
-            request = self._build_open_request(core)
+            request = self._build_open_request()
             if isinstance(target, Address):
                 peer, opened = await self._rpc.request_address(
                     target, request, SyncOpenResponse, SYNC_REQUEST_TIMEOUT_S
@@ -213,12 +212,13 @@ class PushPull:
                 )
             if node != core.me.node_id:
                 self.rejection = None
-                await self._exchange_member_lists(core, node, opened, rebroadcast=rebroadcast)
+                await self._exchange_member_lists(node, opened, rebroadcast=rebroadcast)
             if node != core.me.node_id or len(self._seeds) == 1:
                 self.mark_joined()
         except SelfConnection:
-            if isinstance(target, Address):
-                self._drop_own_address_from_seeds(target)
+            if isinstance(target, Address):  # Stop trying to join a seed that is this node.
+                core.anti_entropy.record_seed_node(target, core.me.node_id)
+                self._remove_join_target(target)
         except GossipcacheError as error:
             if not isinstance(target, Address):
                 self._metrics.member_sync_failures.inc()
@@ -230,21 +230,14 @@ class PushPull:
             self._was_reached[target] = was_reached
 
     async def _exchange_member_lists(
-        self, core: SwimCore, node: NodeId, opened: SyncOpenResponse, *, rebroadcast: bool
+        self, node: NodeId, opened: SyncOpenResponse, *, rebroadcast: bool
     ) -> None:
         """Exchange the differences between the two member lists, one ID range at a time."""
-
-        def merge(records: Iterable[Signed], accusations: Iterable[Accusation]) -> None:
-            now = trio.current_time()
-            self._apply_effects(
-                core.merge_remote_state(
-                    records, accusations, now, rebroadcast=rebroadcast, sender=node
-                )
-            )
+        core = self._running_core
 
         if self._on_policy_digest is not None:
             await self._on_policy_digest(node, opened.policy_digest)
-        merge([opened.record], ())
+        self._merge(node, [opened.record], (), rebroadcast=rebroadcast)
         start = None if opened.equal else b""
         with trio.move_on_after(SYNC_TOTAL_TIMEOUT_S):
             while start is not None:
@@ -252,7 +245,7 @@ class PushPull:
                 response = await self._rpc.request(
                     node, request, SyncRangeResponse, SYNC_REQUEST_TIMEOUT_S
                 )
-                merge(response.records, response.accusations)
+                self._merge(node, response.records, response.accusations, rebroadcast=rebroadcast)
                 for push in push_pull_codec.iter_push_messages(core.state, response.wanted):
                     await self._rpc.notify(node, push)
                 if response.until and response.until <= start:
@@ -262,11 +255,26 @@ class PushPull:
             return
         raise TimedOut(f"push/pull timed out after {SYNC_TOTAL_TIMEOUT_S:g} s")
 
-    def _build_open_request(
-        self, core: SwimCore, conflicting_record: Signed | None = None
-    ) -> SyncOpenRequest:
+    def _merge(
+        self,
+        sender: NodeId,
+        records: Iterable[Signed],
+        accusations: Iterable[Accusation],
+        *,
+        rebroadcast: bool = True,
+    ) -> None:
+        """Apply updates from `sender`. Raises `NotReady` during startup."""
+        effects = self._running_core.merge_remote_state(
+            records, accusations, trio.current_time(), rebroadcast=rebroadcast, sender=sender
+        )
+        self._apply_effects(effects)
+
+    def _build_open_request(self, conflicting_record: Signed | None = None) -> SyncOpenRequest:
         return push_pull_codec.build_open_request(
-            core.state, self._trust.cluster.cluster_id, self._trust.digest, conflicting_record
+            self._running_core.state,
+            self._trust.cluster.cluster_id,
+            self._trust.digest,
+            conflicting_record,
         )
 
     # Join status
@@ -274,13 +282,12 @@ class PushPull:
     def list_problems(self) -> tuple[ErrorReport, ...]:
         """Return any duplicate key errors, or else the reason that this node has not joined."""
         now = trio.current_time()
-        conflicts = [
+        errors: list[GossipcacheError] = [
             DuplicateNodeKey(message)
             for message, until in self._key_conflicts.items()
             if until > now
         ]
-        errors: list[GossipcacheError] = [*conflicts]
-        if not conflicts and self._is_join_pending:
+        if not errors and self._is_join_pending:
             errors.append(self._build_join_error())
         return tuple(ErrorReport(failure.code, failure.message, failure.hint) for failure in errors)
 
@@ -300,12 +307,6 @@ class PushPull:
         self.joined.set()
         self.join_attempted.set()
 
-    def _drop_own_address_from_seeds(self, seed: Address) -> None:
-        """Stop trying to join a seed address that turned out to be our own."""
-        if self._core is not None:
-            self._core.anti_entropy.record_seed_node(seed, self._core.me.node_id)
-        self._remove_join_target(seed)
-
     def _remove_join_target(self, seed: Address) -> None:
         self._join_targets.pop(seed, None)
         if not self._join_targets:
@@ -318,13 +319,11 @@ class PushPull:
             self.rejection = error
 
     def _record_join_failure(self, target: NodeId | Address, error: GossipcacheError) -> None:
-        if self._core is None:
-            return
         self.record_rejection(error)
         if isinstance(error, DuplicateNodeKey):
             address = target if isinstance(target, Address) else self._join_targets.get(target)
             if address is not None and error.refusal is not None:
-                error = _make_duplicate_key_error(self._core.me.address, address)
+                error = _make_duplicate_key_error(self._running_core.me.address, address)
             self._record_key_conflict(error)
         if target not in self._join_targets or not self._is_join_pending:
             return
@@ -383,12 +382,12 @@ class PushPull:
         The record must have a different address and a higher incarnation than the one we know.
         Older records prove nothing, because the node may simply have moved.
         """
-        core = self._core
-        reported = (
-            None if core is None else core.verify_record(record, peer.node_id, trio.current_time())
-        )
-        known = None if core is None or reported is None else core.table.get(reported.node_id)
-        if reported is None or known is None or reported.address == known.address:
+        core = self._running_core
+        reported = core.verify_record(record, peer.node_id, trio.current_time())
+        if reported is None:
+            return
+        known = core.table.get(reported.node_id)
+        if known is None or reported.address == known.address:
             return
         if reported.incarnation > known.incarnation:
             self._record_key_conflict(_make_duplicate_key_error(known.address, reported.address))
@@ -398,9 +397,8 @@ class PushPull:
 
         We dial the member's previous address. If nothing responds there, the node has moved.
         """
-        core = self._core
-        member = None if core is None else core.table.get(peer.node_id)
-        if core is None or member is None or not member.is_live:
+        member = self._running_core.table.get(peer.node_id)
+        if member is None or not member.is_live:
             return
         if self._key_check_limiter.is_overdrawn(trio.current_time()):
             return
@@ -410,7 +408,7 @@ class PushPull:
                 return
             other, opened = await self._rpc.request_address(
                 member.address,
-                self._build_open_request(core, record),
+                self._build_open_request(record),
                 SyncOpenResponse,
                 DUPLICATE_KEY_CHECK_TIMEOUT_S,
             )
@@ -432,19 +430,6 @@ class PushPull:
             raise NotReady("node is starting")
         return self._core
 
-    def merge_remote_state(
-        self, sender: NodeId, records: Iterable[Signed], accusations: Iterable[Accusation]
-    ) -> SwimCore:
-        """Apply updates from `sender`, and return the state machine.
-
-        Raises `NotReady` during startup.
-        """
-        core = self._running_core
-        self._apply_effects(
-            core.merge_remote_state(records, accusations, trio.current_time(), sender=sender)
-        )
-        return core
-
     async def _handle_sync_open(self, peer: Peer, message: SyncOpenRequest) -> SyncOpenResponse:
         if message.cluster_id != self._trust.cluster.cluster_id:
             raise NotPermitted("nodes belong to different clusters")
@@ -453,14 +438,16 @@ class PushPull:
         if message.copy is not None:
             self._handle_key_conflict_report(peer, message.copy)
         await self._check_duplicate_key(peer, message.record)
-        membership = self.merge_remote_state(peer.node_id, [message.record], ()).state
-        return push_pull_codec.build_open_response(membership, message, self._trust.digest)
+        self._merge(peer.node_id, [message.record], ())
+        return push_pull_codec.build_open_response(
+            self._running_core.state, message, self._trust.digest
+        )
 
     async def _handle_sync_range(self, _peer: Peer, message: SyncRangeRequest) -> SyncRangeResponse:
         return push_pull_codec.build_range_response(self._running_core.state, message)
 
     async def _handle_sync_push(self, peer: Peer, message: SyncPush) -> None:
-        self.merge_remote_state(peer.node_id, message.records, message.accusations)
+        self._merge(peer.node_id, message.records, message.accusations)
 
 
 def _describe_join_failure(address: Address, error: GossipcacheError | None) -> str:

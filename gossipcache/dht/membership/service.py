@@ -550,7 +550,7 @@ class MembershipService:
         if self._core is None:
             return ()
         problems, rejection = self._push_pull.list_problems(), self._push_pull.rejection
-        is_isolated = self._core.is_isolated(trio.current_time())
+        is_isolated = self.is_isolated
         if rejection is not None and not problems and (is_isolated or self._core.table.is_alone):
             reason = rejection.refusal or rejection.message
             message = f"the cluster no longer admits this node: {reason}"
@@ -748,11 +748,11 @@ class MembershipService:
             self._apply_effects(self._core.handle_tcp_ack(node, response.view, sent_at, now))
 
     async def _renew_lease(self, node: NodeId) -> None:
-        core, timeout_s = self._core, RPC_TIMEOUT_S
+        core = self._core
         assert core is not None
         try:
             response = await self._rpc.request(
-                node, core.build_lease_request(), LeaseRenewalResponse, timeout_s
+                node, core.build_lease_request(), LeaseRenewalResponse, RPC_TIMEOUT_S
             )
         except GossipcacheError as error:
             self._push_pull.record_rejection(error)
