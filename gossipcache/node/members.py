@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
@@ -32,27 +33,22 @@ REJOIN_PERIOD_S = 120.0
 """For this long after a start, members that we have not heard from may simply be booting too."""
 
 
+@dataclass
 class Members:
     """Answers questions about members, including this node, and sends requests to them."""
 
-    def __init__(
-        self,
-        env: Env,
-        node_id: NodeId,
-        membership: MembershipService,
-        trust: TrustStore,
-        transport: RpcTransport,
-    ) -> None:
-        self.node_id = node_id
-        self._env = env
-        self._membership = membership
-        self._trust = trust
-        self._transport = transport
+    env: Env
+    node_id: NodeId
+    membership: MembershipService
+    trust: TrustStore
+    transport: RpcTransport
+
+    def __post_init__(self) -> None:
         self._started_at = trio.current_time()
 
     def is_trusted(self, node: NodeId) -> bool:
         """Return whether `node` is this node or a trusted member."""
-        return node == self.node_id or self._trust.is_trusted(node)
+        return node == self.node_id or self.trust.is_trusted(node)
 
     def check_write_permission(
         self, task: Manifest | TaskQuery, publisher: NodeId | None, action: str
@@ -61,7 +57,7 @@ class Members:
 
         `publisher` is None for a new task.
         """
-        trust, me = self._trust, self.node_id
+        trust, me = self.trust, self.node_id
         if trust.may_write(me, task.cid, publisher):
             return
         claims = trust.cached_claims(me)
@@ -83,7 +79,7 @@ class Members:
         """Return the other members whose state is alive, sorted by id."""
         return [
             member.node_id
-            for member in self._membership.members()
+            for member in self.membership.members()
             if member.state == "alive" and member.node_id != self.node_id
         ]
 
@@ -98,7 +94,7 @@ class Members:
         node_id = parse_node_id(name)
         if node_id is not None:
             return node_id
-        members, revoked = self._membership.members(), self._membership.revoked.values()
+        members, revoked = self.membership.members(), self.membership.revoked.values()
         nodes = [member.node_id for member in members if member.name == name]
         nodes = nodes or [member.node_id for member in revoked if member.name == name]
         if len(nodes) != 1:
@@ -115,28 +111,28 @@ class Members:
         This node's address comes first, followed by those of the other live schedulers, and then by
         this node's alternate addresses. A peer omits its own.
         """
-        membership = self._membership
+        membership = self.membership
         schedulers = [
             member.node_id
             for member in map(membership.get_member, self.list_other_alive())
             if member and member.is_scheduler
         ]
         addresses = list(filter(None, map(membership.resolve, schedulers)))
-        if not self._trust.is_trusted(self.node_id):
+        if not self.trust.is_trusted(self.node_id):
             return addresses[:MAX_TOKEN_ADDRESSES]
         primary, *alternates = membership.me.addresses
         return [primary, *addresses[: MAX_TOKEN_ADDRESSES - 1], *alternates]
 
     def get_record_replicas(self, task_id: TaskId) -> tuple[NodeId, ...]:
         """Return the schedulers that hold the task's record, owner first."""
-        return self._membership.ring().replicas(task_id)
+        return self.membership.ring().replicas(task_id)
 
     def get_name(self, node: NodeId) -> str:
         """Return a member's last known name, or its hexadecimal id if we have never seen it."""
-        member = self._membership.get_member(node)
+        member = self.membership.get_member(node)
         if member is not None:
             return member.name
-        return self._membership.last_names.get(node, node.hex())
+        return self.membership.last_names.get(node, node.hex())
 
     def has_name(self, node: NodeId) -> bool:
         """Return whether we know `node` by more than its id."""
@@ -147,21 +143,21 @@ class Members:
         names = list(map(self.get_name, nodes))
         hint = f"start them, or run {format_command('cluster forget', *names)}"
         is_rejoining = trio.current_time() < self._started_at + REJOIN_PERIOD_S
-        if is_rejoining and set(nodes) & set(self._membership.list_unseen()):
+        if is_rejoining and set(nodes) & set(self.membership.list_unseen()):
             hint = "this node has just started; wait for the other machines, or start them"
         for position, node in enumerate(nodes):
-            fault = self._membership.get_disk_fault(node)
+            fault = self.membership.get_disk_fault(node)
             if fault:
                 remedy = "free up space" if fault == "full" else "check the disk"
                 hint = f"{remedy} on {names[position]}"
                 names[position] += f" (its disk is {fault})"
-            elif self._membership.is_incompatible(node):
+            elif self.membership.is_incompatible(node):
                 hint = UPGRADE_HINT
                 names[position] += " (its protocol is incompatible)"
         return ", ".join(names), hint
 
     def format_offline_since(self, timestamp: float) -> str:
-        return f"offline since {format_time(timestamp, self._env.wall_time())}"
+        return f"offline since {format_time(timestamp, self.env.wall_time())}"
 
     def describe_download_sources(self, download: DownloadTraffic) -> tuple[DownloadSource, ...]:
         """Convert per-node byte counts to `DownloadSource` objects, adding the node names."""
@@ -170,7 +166,7 @@ class Members:
                 node.hex(),
                 self.get_name(node),
                 count,
-                self._transport.find_interface_name(node),
+                self.transport.find_interface_name(node),
                 download.saved_by_source.get(node, 0),
             )
             for node, count in download.bytes_by_source.items()
@@ -185,18 +181,16 @@ class Members:
         """
 
         async def cancel_when_down() -> None:
-            while (
-                self._membership.is_alive(node) and self._membership.get_disk_fault(node) != "hung"
-            ):
-                await self._membership.wait_for_change(self._membership.version)
+            while self.membership.is_alive(node) and self.membership.get_disk_fault(node) != "hung":
+                await self.membership.wait_for_change(self.membership.version)
             scope.deadline = started_at + RPC_TIMEOUT_S
 
         started_at = trio.current_time()
-        send = partial(self._transport.request, node, request, response_type, BULK_RPC_TIMEOUT_S)
+        send = partial(self.transport.request, node, request, response_type, BULK_RPC_TIMEOUT_S)
         with trio.CancelScope() as scope:
             return await run_with_background(cancel_when_down, send)
         raise NodeUnreachable(
-            "its disk is hung" if self._membership.is_alive(node) else "it went offline"
+            "its disk is hung" if self.membership.is_alive(node) else "it went offline"
         )
 
     async def request_all(
@@ -207,7 +201,7 @@ class Members:
 
         async def send_request(node: NodeId) -> None:
             with suppress(GossipcacheError):
-                responses[node] = await self._transport.request(
+                responses[node] = await self.transport.request(
                     node, request, response_type, timeout_s
                 )
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from dataclasses import dataclass
 from math import inf
 from pathlib import PurePath
 from typing import Any
@@ -43,43 +44,34 @@ from gossipcache.system.metrics import Metrics
 GOSSIP_FANOUT = 4
 
 
+@dataclass
 class PolicyService:
     """The service that keeps this node's `TrustStore` and credentials file up to date.
 
-    Args:
+    Attributes:
         path: The credentials file.
         get_members: Returns the other live members.
         on_change: Called when the permissions of any node may have changed.
         on_credentials: Called when this node's own certificate or role has changed.
     """
 
-    def __init__(
-        self,
-        env: Env,
-        trust: TrustStore,
-        credentials: Credentials | None,
-        rpc: RpcTransport,
-        metrics: Metrics,
-        path: PurePath,
-        get_members: Callable[[], Iterable[NodeId]],
-        on_change: Callable[[], None],
-        on_credentials: Callable[[Credentials], None],
-    ) -> None:
-        self._env = env
-        self.trust = trust
-        self.credentials = credentials
-        self._rpc = rpc
-        self._metrics = metrics
-        self._path = path
-        self._get_members = get_members
-        self._on_change = on_change
-        self._on_credentials = on_credentials
+    env: Env
+    trust: TrustStore
+    credentials: Credentials | None
+    rpc: RpcTransport
+    metrics: Metrics
+    path: PurePath
+    get_members: Callable[[], Iterable[NodeId]]
+    on_change: Callable[[], None]
+    on_credentials: Callable[[Credentials], None]
+
+    def __post_init__(self) -> None:
         self._broadcast_needed = Wakeup()
         self._is_saved = True
         self._save_needed = Wakeup()
         self._save_lock = trio.Lock()
-        rpc.register_handler(PolicyRequest, self._handle_policy_request)
-        rpc.register_handler(PolicyUpdate, self._handle_policy_update)
+        self.rpc.register_handler(PolicyRequest, self._handle_policy_request)
+        self.rpc.register_handler(PolicyUpdate, self._handle_policy_update)
 
     async def run(self) -> None:
         """Forward and persist policy updates, until cancelled."""
@@ -88,7 +80,7 @@ class PolicyService:
                 ("policy broadcast loop", self._broadcast_loop),
                 ("credentials save loop", self._save_loop),
             ):
-                nursery.start_soon(supervise, self._metrics, name, loop)
+                nursery.start_soon(supervise, self.metrics, name, loop)
 
     # Changing the policy
 
@@ -142,14 +134,14 @@ class PolicyService:
             with suppress(UsageError):
                 merged = merge_policies(self.trust.policy, before)
                 self.trust.apply_update(signing_keys, sign_policy(merged, authority.signing_key))
-        self._on_change()
+        self.on_change()
         self._broadcast_needed.notify()
         self._schedule_save()
 
     def update_credentials(self, credentials: Credentials) -> None:
         """Use `credentials` from now on, and save them in the background."""
         self.credentials = credentials
-        self._on_credentials(credentials)
+        self.on_credentials(credentials)
         self._schedule_save()
 
     # Distribution
@@ -163,14 +155,14 @@ class PolicyService:
         """Exchange policies with `node`, unless the `digest` of its policy matches ours."""
         if digest == self.trust.digest or not self.trust.cluster.requires_admission:
             return
-        response = await self._rpc.request(node, PolicyRequest(), PolicyResponse, RPC_TIMEOUT_S)
+        response = await self.rpc.request(node, PolicyRequest(), PolicyResponse, RPC_TIMEOUT_S)
         if response.signing_keys is not None and response.policy is not None:
             self.apply_update(response.signing_keys, response.policy)
         if (
             response.policy != self.trust.signed_policy
             or response.signing_keys != self.trust.signed_keys
         ):
-            await self._rpc.notify(node, self._build_policy_update())
+            await self.rpc.notify(node, self._build_policy_update())
 
     def _build_policy_update(self) -> PolicyUpdate:
         keys, policy = self.trust.signed_keys, self.trust.signed_policy
@@ -183,11 +175,11 @@ class PolicyService:
 
         async def notify(node: NodeId) -> None:
             with trio.move_on_after(RPC_TIMEOUT_S), suppress(GossipcacheError):
-                await self._rpc.notify(node, update)
+                await self.rpc.notify(node, update)
 
-        others = sorted(self._get_members())
+        others = sorted(self.get_members())
         async with trio.open_nursery() as nursery:
-            for node in self._env.rng.sample(others, min(GOSSIP_FANOUT, len(others))):
+            for node in self.env.rng.sample(others, min(GOSSIP_FANOUT, len(others))):
                 nursery.start_soon(notify, node)
 
     async def _handle_policy_request(self, _peer: Peer, _message: PolicyRequest) -> PolicyResponse:
@@ -200,7 +192,7 @@ class PolicyService:
         try:
             self.apply_update(message.signing_keys, message.policy)
         except (IntegrityError, ProtocolError):
-            self._metrics.policy_invalid_signatures.inc()
+            self.metrics.policy_invalid_signatures.inc()
 
     # Persistence
 
@@ -224,8 +216,8 @@ class PolicyService:
             )
             data = encode_credentials(self.credentials)
             try:
-                await self._env.workers.run(
-                    lambda: write_file_atomically(self._env.disk, self._path, data)
+                await self.env.workers.run(
+                    lambda: write_file_atomically(self.env.disk, self.path, data)
                 )
             except BaseException:
                 self._schedule_save()

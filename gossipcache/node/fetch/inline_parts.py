@@ -54,12 +54,14 @@ class PartSource(NamedTuple):
     others: tuple[NodeId, ...]
 
 
+@dataclass
 class InlinePartClient:
     """Requests parts, within a window for each holder."""
 
-    def __init__(self, transport: RpcTransport, limits: TransferLimits) -> None:
-        self._transport = transport
-        self._limits = limits
+    transport: RpcTransport
+    limits: TransferLimits
+
+    def __post_init__(self) -> None:
         self._windows = LRUCache[NodeId, trio.CapacityLimiter](MAX_TABLE_ENTRIES)
         self._window_drained = Notifier()
 
@@ -81,7 +83,7 @@ class InlinePartClient:
                     raise Busy("another holder may be faster")
                 has_started = True
                 part_bytes = min(size - offset, MAX_INLINE_CONTENT_BYTES)
-                await self._limits.throttle(self._limits.download, part_bytes)
+                await self.limits.throttle(self.limits.download, part_bytes)
                 request = InlinePartRequest(blob_id=blob_id, offset=offset)
                 return await self._send_request(holder, request, window)
 
@@ -96,7 +98,7 @@ class InlinePartClient:
         return b"".join(parts)
 
     def _has_faster_holder(self, source: PartSource) -> bool:
-        is_slow = self._transport.round_trips.is_slow
+        is_slow = self.transport.round_trips.is_slow
         return is_slow(source.holder) and not all(map(is_slow, source.others))
 
     async def _send_request(
@@ -104,7 +106,7 @@ class InlinePartClient:
     ) -> bytes:
         sent_at = trio.current_time()
         try:
-            response = await self._transport.request(
+            response = await self.transport.request(
                 holder, request, InlinePartResponse, PART_TIMEOUT_S
             )
         except (NodeUnreachable, TimedOut):
@@ -124,27 +126,22 @@ class _Offer:
     state: Literal["open", "accepted", "withdrawn"] = "open"
 
 
+@dataclass
 class InlinePartServer:
     """Offers blobs and serves their parts, within the upload limits."""
 
-    def __init__(
-        self,
-        env: Env,
-        metrics: Metrics,
-        reader: BlobReader,
-        limits: TransferLimits,
-        batcher: Batcher,
-    ) -> None:
-        self._env = env
-        self._metrics = metrics
-        self._reader = reader
-        self._batcher = batcher
-        self._limits = limits
+    env: Env
+    metrics: Metrics
+    reader: BlobReader
+    limits: TransferLimits
+    batcher: Batcher
+
+    def __post_init__(self) -> None:
         self._offers = TTLCache[BlobId, _Offer](MAX_TABLE_ENTRIES, OFFER_TTL_S, trio.current_time)
 
     def try_offer(self, reference: Reference, requester: NodeId) -> bool:
         """Offer a blob to `requester` and return True, unless it should be downloaded."""
-        upload = self._limits.upload
+        upload = self.limits.upload
         if upload.rate is not None:
             backlog_s = upload.consume(0, trio.current_time())
             if backlog_s + reference.size / upload.rate > MAX_THROTTLE_S:
@@ -156,7 +153,7 @@ class InlinePartServer:
         return offer.requester == requester and offer.state != "withdrawn"
 
     async def handle_request(self, peer: Peer, request: InlinePartRequest) -> InlinePartResponse:
-        data = await self._batcher.submit("read parts", self._read_parts, request)
+        data = await self.batcher.submit("read parts", self._read_parts, request)
         offer = self._offers.get(request.blob_id)
         if offer is not None and offer.requester == peer.node_id:
             if offer.state == "withdrawn":
@@ -164,23 +161,23 @@ class InlinePartServer:
             offer.state = "accepted"
         if not data:
             raise EntryNotFound("the content cannot be read on this node")
-        async with self._limits.upload_slot(peer.node_id):
-            await self._limits.throttle(self._limits.upload, len(data))
-        self._metrics.inline_sent_bytes.inc(len(data))
-        self._metrics.sent.add(len(data))
+        async with self.limits.upload_slot(peer.node_id):
+            await self.limits.throttle(self.limits.upload, len(data))
+        self.metrics.inline_sent_bytes.inc(len(data))
+        self.metrics.sent.add(len(data))
         return InlinePartResponse(data=data)
 
     async def _read_parts(self, requests: list[InlinePartRequest]) -> list[bytes]:
-        return await self._env.workers.run(lambda: list(map(self._read_part, requests)))
+        return await self.env.workers.run(lambda: list(map(self._read_part, requests)))
 
     def _read_part(self, request: InlinePartRequest) -> bytes:
         """Read a part, or nothing. If it is corrupt, the download that follows reports that."""
-        reader, blob_id = self._reader, request.blob_id
+        reader, blob_id = self.reader, request.blob_id
         try:
             with reader.catalog.protect(blob_id), closing(reader.open_complete(blob_id)) as file:
                 if file.size() > MAX_INLINE_BLOB_BYTES:
                     return b""
                 return file.read_at(request.offset, MAX_INLINE_CONTENT_BYTES)
         except (GossipcacheError, OSError):
-            self._metrics.piece_read_errors.inc()
+            self.metrics.piece_read_errors.inc()
             return b""

@@ -12,6 +12,7 @@ import dataclasses
 import logging
 import math
 from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass
 from itertools import islice
 
 import trio
@@ -47,24 +48,18 @@ PUBLISHER_HEAD_START_S = 5.0
 _log = logging.getLogger(__name__)
 
 
+@dataclass
 class Replayer:
     """The writer of replays and offers. It changes no reference, and `Reconciler` drives it."""
 
-    def __init__(
-        self,
-        env: Env,
-        identity: Identity,
-        trust: TrustStore,
-        store: Store,
-        catalog: Catalog,
-        records: RecordClient,
-    ) -> None:
-        self._workers = env.workers
-        self._identity = identity
-        self._trust = trust
-        self._store = store
-        self._catalog = catalog
-        self._records = records
+    env: Env
+    identity: Identity
+    trust: TrustStore
+    store: Store
+    catalog: Catalog
+    records: RecordClient
+
+    def __post_init__(self) -> None:
         self.conflicts: dict[tuple[TaskId, BlobId], None] = {}
         """The provisional references that wait for their conflict copy."""
         self.conflict_found = Wakeup()
@@ -86,25 +81,25 @@ class Replayer:
 
     def can_replay(self, reference: Reference) -> bool:
         """Return False if the name would refer to content that we lack, or to another cluster's."""
-        blob = self._catalog.find_blob(reference.blob_id)
+        blob = self.catalog.find_blob(reference.blob_id)
         is_stored = blob is not None and blob.state != "partial"
-        return is_stored and reference.cluster_id == self._trust.cluster.cluster_id
+        return is_stored and reference.cluster_id == self.trust.cluster.cluster_id
 
     # Degraded records
 
     def merge_local(self, task_id: TaskId, record: TaskRecord | None) -> TaskRecord | None:
         """Return the newest version among `record`, our current references and our deletion."""
         records = [] if record is None else [record]
-        current = [item for item in self._catalog.get_references(task_id) if item.is_current]
+        current = [item for item in self.catalog.get_references(task_id) if item.is_current]
         records += [self._build_local_record(item.signed, item.epoch) for item in current]
-        deletion = self._catalog.find_deletion(task_id)
+        deletion = self.catalog.find_deletion(task_id)
         if deletion is not None:
             deleted = self._build_local_record(deletion.tombstone, deletion.epoch)
             # Its version would come from the signer's clock, which nobody has checked.
             records.append(dataclasses.replace(deleted, version=0, replaced=deletion.context))
         if not records:
             return None
-        merged = merge_records(self._trust, records, self._records.clock.now())
+        merged = merge_records(self.trust, records, self.records.clock.now())
         if merged.manifest is None or merged.previous is not None:
             return merged
         return dataclasses.replace(merged, previous=self._find_previous(merged.manifest))
@@ -112,11 +107,11 @@ class Replayer:
     def _build_local_record(
         self, write: SignedManifest | SignedTombstone, epoch: int
     ) -> TaskRecord:
-        record = build_offered_record(self._trust, write, epoch)
+        record = build_offered_record(self.trust, write, epoch)
         return dataclasses.replace(record, is_offered=not epoch)
 
     def _find_previous(self, signed: SignedManifest) -> SignedManifest | None:
-        references = self._catalog.get_references(signed.task_id)
+        references = self.catalog.get_references(signed.task_id)
         return signed.find_previous(item.signed for item in references if item.is_published_version)
 
     async def offer(self, task_ids: Iterable[TaskId]) -> set[TaskId]:
@@ -127,11 +122,11 @@ class Replayer:
             if record is None:
                 continue
             head = record.manifest
-            own = None if head is None else self._catalog.find_reference(task_id, head.blob_id)
+            own = None if head is None else self.catalog.find_reference(task_id, head.blob_id)
             if own is None or self.can_replay(own):
                 offers[task_id] = record
         self.add_unconfirmed(offers)
-        return await self._records.offer(offers)
+        return await self.records.offer(offers)
 
     async def repeat_deletion_offers(self) -> None:
         """Offer all provisional deletions, if a scheduler may lack some.
@@ -145,7 +140,7 @@ class Replayer:
         # A scheduler that has only just started may refuse what the others accept.
         is_settling = now < self._schedulers_changed_at + OFFER_RETRY_INTERVAL_S
         self._deletions_due_at = now + OFFER_RETRY_INTERVAL_S if is_settling else math.inf
-        deletions = await self._workers.run(lambda: list(self._catalog.iter_deletions()))
+        deletions = await self.env.workers.run(lambda: list(self.catalog.iter_deletions()))
         await self.offer(task_id for task_id, item in deletions if not item.epoch)
 
     # Replaying
@@ -164,13 +159,13 @@ class Replayer:
         # A damaged import is listed too, so that its failure is reported.
         return [
             item
-            for item in self._catalog.get_references(task_id)
+            for item in self.catalog.get_references(task_id)
             if item.is_provisional and (item.is_imported or self.can_replay(item))
         ]
 
     def _find_deletion(self, task_id: TaskId, record: TaskRecord | None) -> Deletion | None:
         """Return our deletion of a task, if it has to be replayed to `record`."""
-        deletion = self._catalog.find_deletion(task_id)
+        deletion = self.catalog.find_deletion(task_id)
         if deletion is None or not deletion.epoch:
             return deletion
         # A confirmed deletion is lost with its epoch, or if all replicas go back to an old image.
@@ -182,7 +177,7 @@ class Replayer:
     def is_left_to_publisher(self, task_id: TaskId) -> bool:
         """Return whether another node has made a task's provisional writes, and goes first."""
         provisional = self._list_provisional(task_id)
-        me = self._identity.node_id
+        me = self.identity.node_id
         is_own = any(item.signed.publisher == me for item in provisional)
         was_confirmed = any(item.version for item in provisional)
         if not provisional or is_own or was_confirmed:
@@ -208,10 +203,10 @@ class Replayer:
 
     async def _replay_deletion(self, deletion: Deletion) -> None:
         tombstone = deletion.tombstone
-        record = await self._records.replay_tombstone(tombstone, BATCH_TIMEOUT_S)
+        record = await self.records.replay_tombstone(tombstone, BATCH_TIMEOUT_S)
         await self.store_deletions([tombstone], record.epoch)
         head = record.manifest
-        if head is None or deletion.epoch or head.publisher == self._identity.node_id:
+        if head is None or deletion.epoch or head.publisher == self.identity.node_id:
             return
         name = head.manifest.display_name
         _log.warning("%s was deleted here, but stays because it has changed elsewhere", name)
@@ -222,12 +217,12 @@ class Replayer:
         signed = reference.signed
         previous = self._find_previous(signed)
         try:
-            record = await self._records.replay(signed, BATCH_TIMEOUT_S, previous=previous)
+            record = await self.records.replay(signed, BATCH_TIMEOUT_S, previous=previous)
         except ClockSkew:
-            if signed.publisher != self._identity.node_id:
+            if signed.publisher != self.identity.node_id:
                 raise
             signed = self._correct_time(signed)
-            record = await self._records.replay(signed, BATCH_TIMEOUT_S, previous=previous)
+            record = await self.records.replay(signed, BATCH_TIMEOUT_S, previous=previous)
         if not record.has_seen(signed):
             self.conflicts[reference.task_id, reference.blob_id] = None
             self.conflict_found.notify()
@@ -238,14 +233,14 @@ class Replayer:
 
     def _correct_time(self, signed: SignedManifest) -> SignedManifest:
         """Sign our write again with the cluster's time. Its dot stays, so it is the same write."""
-        generation = self._records.next_version()
+        generation = self.records.next_version()
         manifest = replace(
             signed.manifest,
             generation=generation,
             counter=signed.dot.counter,
             created_at=generation // 1000,
         )
-        return sign_manifest(manifest, self._identity)
+        return sign_manifest(manifest, self.identity)
 
     def report_failure(self, signed: SignedManifest, error: GossipcacheError) -> None:
         """Log that a write cannot be replayed, and keep that for `doctor` until it is settled."""
@@ -262,11 +257,11 @@ class Replayer:
     async def store_deletions(self, tombstones: Iterable[SignedTombstone], epoch: int) -> None:
         """Durably remember deletions that `epoch` has confirmed, or provisional ones if it is 0."""
         deletions = [
-            Deletion(item.signed, item.manifest.signed, get_replaced(self._trust, item), epoch)
+            Deletion(item.signed, item.manifest.signed, get_replaced(self.trust, item), epoch)
             for item in tombstones
         ]
         if deletions:
-            await self._workers.run(lambda: self._store.references.add_deletions(deletions))
+            await self.env.workers.run(lambda: self.store.references.add_deletions(deletions))
 
     # Tasks that wait for a quorum
 
@@ -292,13 +287,13 @@ class Replayer:
 
         A deleted task is not announced, so no replica would tell us that it lacks the record.
         """
-        self.add_unconfirmed(self._catalog.list_deleted_tasks())
+        self.add_unconfirmed(self.catalog.list_deleted_tasks())
         self._schedulers_changed_at = trio.current_time()
         self._deletions_due_at = 0.0
 
     def on_records_read(self, reads: Mapping[TaskId, ReachableRead]) -> None:
         """Note which tasks still wait for a quorum or a replay, and whether the epoch is new."""
-        catalog = self._catalog
+        catalog = self.catalog
         for task_id, read in reads.items():
             if isinstance(read, Confirmed):
                 is_settled = not self.has_replays(task_id, read.record)
@@ -312,13 +307,13 @@ class Replayer:
                 self._unconfirmed.pop(task_id, None)
             else:
                 self.add_unconfirmed([task_id])
-        if self._records.epoch != self._scanned_epoch:
+        if self.records.epoch != self._scanned_epoch:
             self._unconfirmed_wakeup.notify()
 
     async def wait_for_unconfirmed(self, pending: Collection[TaskId]) -> None:
         """Wait until a task is unconfirmed. A new epoch has confirmed none, nor any `pending`."""
         while True:
-            epoch = self._records.epoch
+            epoch = self.records.epoch
             if epoch != self._scanned_epoch:
                 outdated = await self.find_outside_epoch(epoch)
                 self._unconfirmed |= dict.fromkeys((*outdated, *pending))
@@ -331,11 +326,11 @@ class Replayer:
         """Return the tasks with a deletion or current reference that `epoch` has not confirmed."""
 
         def scan() -> list[TaskId]:
-            deleted = [key for key, item in self._catalog.iter_deletions() if item.epoch != epoch]
-            current = [item.task_id for item in self._catalog.iter_current() if item.epoch != epoch]
+            deleted = [key for key, item in self.catalog.iter_deletions() if item.epoch != epoch]
+            current = [item.task_id for item in self.catalog.iter_current() if item.epoch != epoch]
             return [*deleted, *current]
 
-        return await self._workers.run(scan)
+        return await self.env.workers.run(scan)
 
     # Records that a replica lacks
 
@@ -352,7 +347,7 @@ class Replayer:
         degraded: list[TaskId] = []
 
         async def restore(task_id: TaskId) -> None:
-            current = self._catalog.find_current(task_id)
+            current = self.catalog.find_current(task_id)
             if current is not None and current.is_provisional:
                 degraded.append(task_id)  # It is polled, and replayed in its turn.
             elif current is not None and self.can_replay(current):

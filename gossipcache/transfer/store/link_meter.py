@@ -9,6 +9,7 @@ from __future__ import annotations
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 
 from gossipcache.model.ids import BlobId
 from gossipcache.transfer.store.catalog import Catalog
@@ -22,20 +23,16 @@ REFRESH_INTERVAL_PER_FILE_S = 0.001
 """For more files, this limits `refresh` to a few percent of one core."""
 
 
+@dataclass
 class LinkMeter:
     """Keeps the charges for linked files up to date. Its methods block and are thread-safe."""
 
-    def __init__(
-        self,
-        files: ContentFiles,
-        catalog: Catalog,
-        quota: SpaceQuota,
-        wall_time: Callable[[], float],
-    ) -> None:
-        self._files = files
-        self._catalog = catalog
-        self._quota = quota
-        self._wall_time = wall_time
+    files: ContentFiles
+    catalog: Catalog
+    quota: SpaceQuota
+    wall_time: Callable[[], float]
+
+    def __post_init__(self) -> None:
         self._lock = threading.Lock()
         """Keeps an older measurement from overwriting a newer one."""
         self._measured_at = 0.0
@@ -45,15 +42,15 @@ class LinkMeter:
     def measure(self) -> None:
         """Find the abandoned files and the exported blobs. This looks at every linkable blob."""
         with self._lock:
-            self._measure(self._catalog.linkable_blobs)
+            self._measure(self.catalog.linkable_blobs)
 
     @property
     def is_stale(self) -> bool:
         """Whether `refresh` has work to do. This does not block."""
-        if not self._catalog.borrowed.blobs and not self._catalog.exported_blobs:
+        if not self.catalog.borrowed.blobs and not self.catalog.exported_blobs:
             return False
         interval_s = (self._uncharged_count - MAX_UNTHROTTLED_FILES) * REFRESH_INTERVAL_PER_FILE_S
-        age_s = abs(self._wall_time() - self._measured_at)  # The clock may have been set back.
+        age_s = abs(self.wall_time() - self._measured_at)  # The clock may have been set back.
         return age_s >= interval_s
 
     def refresh(self) -> None:
@@ -63,29 +60,29 @@ class LinkMeter:
         """
         with self._lock:
             if self.is_stale:
-                self._measure(self._catalog.exported_blobs)
+                self._measure(self.catalog.exported_blobs)
 
     def _measure(self, export_candidates: Iterable[BlobId]) -> None:
         inodes: dict[int, int] = {}
-        for blob in self._find_blobs(self._catalog.borrowed.blobs):
+        for blob in self._find_blobs(self.catalog.borrowed.blobs):
             inodes |= blob.borrowed_inodes
         borrowed_links = Counter(inodes.values())
         self._update_abandoned(inodes, borrowed_links)
         self._update_exported(self._find_blobs(export_candidates), borrowed_links)
-        exported = self._find_blobs(self._catalog.exported_blobs)
+        exported = self._find_blobs(self.catalog.exported_blobs)
         self._uncharged_count = len(inodes) + sum(len(blob.file_numbers) for blob in exported)
-        self._measured_at = self._wall_time()
+        self._measured_at = self.wall_time()
 
     def _find_blobs(self, blob_ids: Iterable[BlobId]) -> list[Blob]:
-        return list(filter(None, map(self._catalog.find_blob, list(blob_ids))))
+        return list(filter(None, map(self.catalog.find_blob, list(blob_ids))))
 
     def _update_abandoned(self, inodes: dict[int, int], borrowed_links: Counter[int]) -> None:
         sizes: dict[int, int] = {}
         for number, inode in inodes.items():
-            stat = self._files.stat_number(number)
+            stat = self.files.stat_number(number)
             if stat is not None and stat.links <= borrowed_links[inode]:
                 sizes[inode] = stat.allocated_bytes
-        self._catalog.borrowed.set_abandoned(sizes)
+        self.catalog.borrowed.set_abandoned(sizes)
 
     def _update_exported(self, blobs: Iterable[Blob], borrowed_links: Counter[int]) -> None:
         """Update `Catalog.exported_blobs` and `SpaceQuota.exported_bytes`.
@@ -97,19 +94,19 @@ class LinkMeter:
         def is_exported(file: Segment) -> bool:
             if file.is_borrowed:
                 return False
-            stat = self._files.stat_segment(file)
+            stat = self.files.stat_segment(file)
             # An output that was imported with --link has more links that are ours.
             return stat is not None and stat.links > 1 + borrowed_links[stat.inode]
 
         exported: list[tuple[BlobId, list[Segment]]] = []
-        for blob in sorted(blobs, key=self._catalog.get_last_use):
+        for blob in sorted(blobs, key=self.catalog.get_last_use):
             if not blob.is_complete:  # It cannot lend its files to the next version.
                 continue
             number = blob.location.file_number
             base = Segment(0, blob.base_size, True, number, disk_bytes=blob.disk_bytes)
             files = [base, *blob.segments]
             linked = list(filter(is_exported, files))
-            total_bytes = _count_charged_bytes(files) + self._catalog.borrowed.count_own_bytes(blob)
+            total_bytes = _count_charged_bytes(files) + self.catalog.borrowed.count_own_bytes(blob)
             if 2 * _count_charged_bytes(linked) > total_bytes:
                 exported.append((blob.blob_id, linked))
         holders: dict[int, BlobId] = {}
@@ -119,8 +116,8 @@ class LinkMeter:
             for item in linked:
                 holders[item.file_number] = blob_id
                 sizes[item.file_number] = item.charged_bytes
-        self._catalog.exported_blobs = dict.fromkeys(holders.values())
-        self._quota.exported_bytes = sum(sizes.values())
+        self.catalog.exported_blobs = dict.fromkeys(holders.values())
+        self.quota.exported_bytes = sum(sizes.values())
 
 
 def _count_charged_bytes(segments: Iterable[Segment]) -> int:
