@@ -405,8 +405,7 @@ class _SharedDownload:
         """Stop fetching pieces if the blob has become complete by other means."""
         if self._written is not None or self._first.into is not None:
             return
-        blob = self._catalog.find_blob(self.blob_id)
-        if blob is not None and blob.state == "complete":
+        if self._catalog.has_durable_blob(self.blob_id):
             self._transfer_scope.cancel()
 
     # Running

@@ -142,6 +142,16 @@ class Catalog:
         blob = self.find_blob(blob_id)
         return blob is not None and blob.is_complete
 
+    def has_durable_blob(self, blob_id: BlobId) -> bool:
+        """Return whether the blob is complete, and has been synced too."""
+        blob = self.find_blob(blob_id)
+        return blob is not None and blob.state == "complete"
+
+    def has_digest(self, blob_id: BlobId, digest: str) -> bool:
+        """Return whether this node has hashed the blob itself, and found that it has `digest`."""
+        blob = self.find_blob(blob_id)
+        return blob is not None and digest in blob.digests
+
     def iter_blobs(self) -> Iterator[Blob]:
         return filter(None, (self.find_blob(BlobId(key)) for key in self._list_ids(_BLOB)))
 
