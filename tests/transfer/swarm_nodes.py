@@ -55,7 +55,6 @@ class SwarmNode:
             self.config,
             self.links,
             self.store,
-            self.store.catalog,
             self.metrics,
             DecisionLog(bytes.hex),
             self.limits,

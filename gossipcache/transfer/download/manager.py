@@ -245,7 +245,7 @@ class _SharedDownload:
 
     def __init__(self, downloader: Downloader, first: _Caller, demand: PieceDemand) -> None:
         self._downloader = downloader
-        self._catalog = downloader.catalog
+        self._catalog = downloader.store.catalog
         self._first = first
         self._reference = first.reference
         self.task_id = first.reference.task_id
@@ -414,7 +414,7 @@ class _SharedDownload:
         """Download the blob, and deliver the result or error to every caller."""
         outcome: DownloadResult | BaseException = Interrupted("the download was cancelled")
         try:
-            with self.scope, self._downloader.store.catalog.protect(self.blob_id):
+            with self.scope, self._catalog.protect(self.blob_id):
                 result = await self._download(open_session)
                 self.cancel_if_removed()
                 outcome = result

@@ -38,9 +38,7 @@ def find_route(catalog: Catalog, signed: SignedManifest) -> PatchRoute | None:
     return None
 
 
-def open_chain(
-    store: Store, catalog: Catalog, signed: SignedManifest, files: ExitStack
-) -> PatchChain | None:
+def open_chain(store: Store, signed: SignedManifest, files: ExitStack) -> PatchChain | None:
     """Open a route whose patches are all stored, and keep its blobs until `files` is closed.
 
     This blocks. It returns None if there is no such route, and raises `IntegrityError` if a patch
@@ -51,7 +49,7 @@ def open_chain(
         files.enter_context(store.catalog.protect(blob_id))
         return files.enter_context(closing(store.reader.open_complete(blob_id)))
 
-    route = find_route(catalog, signed)
+    route = find_route(store.catalog, signed)
     if route is None:
         return None
     try:

@@ -24,7 +24,7 @@ def local() -> StoreHarness:
 
 def find_duplicates(local: StoreHarness, content: bytes, cid: str = "model") -> LocalDedup:
     signed = manifest_for(content, cid=cid, tag="new")
-    return LocalDedup(local.store, local.store.catalog, signed, build_digest_tree(content))
+    return LocalDedup(local.store, signed, build_digest_tree(content))
 
 
 def read_copyable_pieces(dedup: LocalDedup) -> dict[int, bytes | None]:

@@ -43,9 +43,7 @@ async def write_pieces(
 ) -> PieceWriter:
     """Return a writer that has written the first `pieces` pieces of `CONTENT` to the store."""
     signed = manifest_for(CONTENT)
-    writer = PieceWriter(
-        workers or InlineWorkers(), harness.store, harness.store.catalog, signed.manifest.blob, None
-    )
+    writer = PieceWriter(workers or InlineWorkers(), harness.store, signed.manifest.blob, None)
     present = await writer.open(build_digest_tree(CONTENT), make_reference(signed), compute_digest)
     for index in range(present.count, pieces):
         write_piece(writer, index)
@@ -79,7 +77,7 @@ async def test_write_leaves_fails_when_any_leaf_is_corrupt() -> None:
     tree = hash_leaves(content, 8)
     blob, harness = BlobInfo(len(content), 8, tree.root), StoreHarness(SimDisk(), PurePath("/home"))
     file = harness.disk.open(PurePath("/home/output"), "create")
-    writer = PieceWriter(InlineWorkers(), harness.store, harness.store.catalog, blob, file)
+    writer = PieceWriter(InlineWorkers(), harness.store, blob, file)
     await writer.open(tree, make_reference(manifest_for(CONTENT)))
     assert writer.write_leaves(32, memoryview(content[32:64]))
     assert writer.write_leaves(8 * 1024, memoryview(content[-9:]))
@@ -210,9 +208,7 @@ async def test_zero_pieces_are_recorded_as_present() -> None:
         CONTENT[:PIECE] + bytes(2 * PIECE),
     )
     signed = manifest_for(content)
-    writer = PieceWriter(
-        InlineWorkers(), harness.store, harness.store.catalog, signed.manifest.blob, None
-    )
+    writer = PieceWriter(InlineWorkers(), harness.store, signed.manifest.blob, None)
     assert list(await writer.open(build_digest_tree(content), make_reference(signed))) == [1, 2]
     await writer.close(failed=False)
     assert list(harness.blob().have) == [1, 2]
