@@ -341,16 +341,15 @@ class SchedulerClient:
         self._last_session_id = session_id = max(
             self._last_session_id + 1, int(self._env.wall_time() * 1e6)
         )
-        session = SchedulerSession(
-            self._env,
-            self._transport,
-            self._decisions,
+        state = SessionState(
             manifest,
             have,
             session_id=session_id,
             replicas_of=self._get_replicas,
             is_alive=self._is_alive,
+            rng=self._env.rng,
         )
+        session = SchedulerSession(self._transport, self._decisions, manifest.manifest.cid, state)
         scope = trio.CancelScope()
         self._background.start_soon("a session", _run_session, self._metrics, session, scope)
         self._sessions[session_id] = session
@@ -427,29 +426,13 @@ class SchedulerSession:
     """
 
     def __init__(
-        self,
-        env: Env,
-        transport: RpcTransport,
-        decisions: DecisionLog,
-        manifest: SignedManifest,
-        have: Collection[int],
-        *,
-        session_id: int,
-        replicas_of: Callable[[TaskId], tuple[NodeId, ...]],
-        is_alive: Callable[[NodeId], bool],
+        self, transport: RpcTransport, decisions: DecisionLog, cid: str, state: SessionState
     ) -> None:
         self._transport = transport
-        self._cid = manifest.manifest.cid
-        self._log_event = partial(decisions.log_event, name=self._cid)
-        self._state = SessionState(
-            manifest,
-            have,
-            session_id=session_id,
-            replicas_of=replicas_of,
-            is_alive=is_alive,
-            rng=env.rng,
-        )
-        self.task_id = manifest.task_id
+        self._cid = cid
+        self._log_event = partial(decisions.log_event, name=cid)
+        self._state = state
+        self.task_id = state.task_id
         self._wakeup = Wakeup()
         self._last_returned: tuple[tuple[NodeId, ...] | None, CrossZonePlan] = (
             None,
