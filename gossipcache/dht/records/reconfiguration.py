@@ -39,13 +39,13 @@ class SchedulerView:
     """What a scheduler knows of the others, apart from the ring."""
 
     list_live: Callable[[], Iterable[NodeId]]
-    """Returns the live schedulers, including this one."""
+    """Returns the available schedulers, including this node if it is one."""
     is_forgotten: Callable[[NodeId], bool]
     """Returns whether a member that is not live is known to be gone for good."""
     may_found_ring: Callable[[], bool]
     """Returns whether every scheduler that could have a ring is live."""
     get_known_epoch: Callable[[], int] = lambda: 0
-    """Returns the highest epoch from which this node has read a record."""
+    """Returns a value that a new epoch must exceed, such as that of a record which was read."""
 
 
 @dataclass

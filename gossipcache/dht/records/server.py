@@ -166,19 +166,12 @@ class RecordDependencies:
     """The callbacks through which the record server reaches the rest of the node."""
 
     is_alive: Callable[[NodeId], bool]
-    schedulers: Callable[[], Iterable[NodeId]]
-    """Returns the available schedulers, including this node if it is one."""
+    view: SchedulerView
     is_sole_scheduler: Callable[[], bool]
     """Returns whether the cluster has no other scheduler, not even an unreachable one."""
-    is_forgotten: Callable[[NodeId], bool]
-    """Returns whether a member that is not live is known to be gone for good."""
     is_revoked: Callable[[NodeId], bool]
-    may_found_ring: Callable[[], bool]
-    """Returns whether every scheduler that could have a ring is live."""
     is_first_join: Callable[[], bool]
     """Returns whether this node has been standalone so far, and is now joining others."""
-    get_epoch_floor: Callable[[], int]
-    """Returns a value that the epoch of a newly founded ring must exceed."""
     permissions: WritePermissions
     on_invalid_signatures: Callable[[NodeId, int], None]
     """Called with a node and the number of invalid signatures that it sent."""
@@ -214,12 +207,6 @@ class RecordServer:
         self._rpc = rpc
         self._metrics = metrics
         self._dependencies = dependencies
-        self._view = SchedulerView(
-            dependencies.schedulers,
-            dependencies.is_forgotten,
-            dependencies.may_found_ring,
-            dependencies.get_epoch_floor,
-        )
         self._offers = OfferTable()
         self._offers_expire_at = inf
         self._round_trips = RoundTripEstimator()
@@ -270,7 +257,7 @@ class RecordServer:
         self._unreported_changes: list[TaskId] = []
         """The transferred records and expired offers that have yet to be reported."""
         self._reconfigurer = Reconfigurer(
-            self._proposer, self._view, on_transferred=self._unreported_changes.extend
+            self._proposer, self._dependencies.view, on_transferred=self._unreported_changes.extend
         )
 
     async def check_journal(self) -> None:
@@ -696,7 +683,7 @@ class RecordServer:
 
         We then miss ring changes, and readers would not ask us for the offers that we accept.
         """
-        if self._log.fault and any(self._dependencies.schedulers()):
+        if self._log.fault and any(self._dependencies.view.list_live()):
             raise NotReady(f"the scheduler's disk is {self._log.fault}")
 
     async def _handle_watch(self, _peer: Peer, message: WatchRecordRequest) -> WatchRecordResponse:

@@ -12,6 +12,7 @@ import trio
 
 from gossipcache.auth.trust import LOOPBACK_CLUSTER
 from gossipcache.dht.records.client import ManifestWrite, PublishResult, RecordClient
+from gossipcache.dht.records.reconfiguration import SchedulerView
 from gossipcache.dht.records.server import RecordDependencies, RecordServer
 from gossipcache.dht.records.task_record import NO_RECORD, TaskRecord
 from gossipcache.dht.ring import Ring
@@ -69,19 +70,21 @@ class Node:
         self.links = links = cluster.board.join(self.identity, roles)
         dependencies = RecordDependencies(
             is_alive=cluster.is_alive,
-            schedulers=cluster.schedulers,
-            is_sole_scheduler=lambda: cluster.live == [self.node_id],
-            is_forgotten=lambda node: node in cluster.forgotten,
-            is_revoked=lambda _node: False,
-            may_found_ring=lambda: all(
-                node.node_id in {*cluster.live, *cluster.forgotten}
-                for node in cluster.nodes
-                if node.is_scheduler
+            view=SchedulerView(
+                list_live=cluster.schedulers,
+                is_forgotten=lambda node: node in cluster.forgotten,
+                may_found_ring=lambda: all(
+                    node.node_id in {*cluster.live, *cluster.forgotten}
+                    for node in cluster.nodes
+                    if node.is_scheduler
+                ),
+                get_known_epoch=lambda: self.service.epoch,
             ),
+            is_sole_scheduler=lambda: cluster.live == [self.node_id],
+            is_revoked=lambda _node: False,
             is_first_join=lambda: False,
             on_disk_fault=lambda _fault: None,
             on_reset=lambda: None,
-            get_epoch_floor=lambda: self.service.epoch,
             permissions=cluster,
             on_invalid_signatures=lambda node, count: cluster.invalid_signatures.update(
                 {node: count}
