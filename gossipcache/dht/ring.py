@@ -13,7 +13,7 @@ import struct
 from array import array
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from functools import cached_property, lru_cache
 from heapq import nsmallest
 
@@ -84,12 +84,9 @@ class Ring:
             index += 1
         return tuple([self.members[owner] for owner in found])
 
-    def compute_ownership(self) -> dict[NodeId, float]:
-        """Return the fraction of the key space that each member owns."""
-        return dict(self._ownership)
-
     @cached_property
-    def _ownership(self) -> dict[NodeId, float]:
+    def ownership(self) -> Mapping[NodeId, float]:
+        """The fraction of the key space that each member owns."""
         hashes, owners = _build_vnode_table(self.members)
         arcs = Counter[NodeId]()
         for index, owner in enumerate(owners):

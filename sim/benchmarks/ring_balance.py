@@ -61,7 +61,7 @@ def measure_balance(schedulers: int, rings: int, seed: int) -> RingBalance:
         ring = Ring(NodeId(rng.randbytes(NODE_ID_BYTES)) for _ in range(schedulers))
         tasks = [TaskId(rng.randbytes(TASK_ID_BYTES)) for _ in range(_TASKS_PER_RING)]
         removed = rng.choice(ring.members)
-        peaks.append(max(ring.compute_ownership().values()) * schedulers)
+        peaks.append(max(ring.ownership.values()) * schedulers)
         started = time.process_time()
         without = _build_ring([node for node in ring.members if node != removed])
         removed_at = time.process_time()
@@ -92,8 +92,8 @@ def _build_ring(members: Iterable[NodeId]) -> Ring:
 
 def _count_needless_moves(larger: Ring, smaller: Ring, node: NodeId, tasks: list[TaskId]) -> int:
     """Count the ownership changes between two rings that removing `node` does not explain."""
-    shares = larger.compute_ownership()
-    shrunk = sum(share < shares[member] for member, share in smaller.compute_ownership().items())
+    shares = larger.ownership
+    shrunk = sum(share < shares[member] for member, share in smaller.ownership.items())
     moved = 0
     for task_id in tasks:
         stayed = [

@@ -115,7 +115,7 @@ def work(daemon: EmbeddedDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     daemon.cache.import_file(fill(tmp_path / "model", "config"))
     (fill(tmp_path / "output", "config", "thesis/chapter") / "config").write_text("mine")
     fill(tmp_path / "empty")
-    daemon.node.services.store.set_quota(2**20)
+    daemon.node.services.store.quota.limit_bytes = 2**20
     (tmp_path / "large").write_bytes(os.urandom(2 * 2**20))
     return tmp_path
 

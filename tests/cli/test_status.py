@@ -137,7 +137,7 @@ def test_status_agrees_with_local_listing(run: RunCli, daemon: EmbeddedDaemon) -
 def test_status_warns_when_pinned_file_does_not_fit(daemon: EmbeddedDaemon) -> None:
     peer = daemon.add_peer()
     daemon.put("model", os.urandom(2 * MIB))
-    peer.node.services.store.set_quota(MIB)
+    peer.node.services.store.quota.limit_bytes = MIB
     with pytest.raises(NoSpace):
         peer.cache.pin("model")
     # There is nothing to warn about during the node's next attempt.

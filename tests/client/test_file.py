@@ -378,7 +378,7 @@ def test_reader_checks_digest_name_when_every_byte_is_read_in_order(
 def test_sparse_reader_reads_everything_when_file_exceeds_quota(daemon: EmbeddedDaemon) -> None:
     data, quota_bytes = os.urandom(8 * 2**20), 3 * 2**20
     peer = daemon.add_peer()
-    peer.node.services.store.set_quota(quota_bytes)
+    peer.node.services.store.quota.limit_bytes = quota_bytes
     daemon.put("x", data)
     with peer.cache.open("x", whole=False) as file:
         assert b"".join(iter(lambda: file.read(2**20), b"")) == data

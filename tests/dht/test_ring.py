@@ -28,13 +28,13 @@ few = settings(max_examples=40)
 
 def test_empty_ring_has_no_replicas() -> None:
     assert Ring().replicas(TASKS[0], 3) == ()
-    assert Ring().compute_ownership() == {}
+    assert Ring().ownership == {}
 
 
 def test_single_node_owns_all_keys() -> None:
     ring = Ring([node(1)])
     assert ring.replicas(TASKS[0], 3) == (node(1),)
-    assert ring.compute_ownership() == {node(1): 1.0}
+    assert ring.ownership == {node(1): 1.0}
 
 
 @pytest.mark.slow
@@ -89,7 +89,7 @@ def test_successors_are_next_three_other_members() -> None:
 
 
 def test_ownership_is_balanced_and_sums_to_one() -> None:
-    shares = Ring(node(number) for number in range(50)).compute_ownership()
+    shares = Ring(node(number) for number in range(50)).ownership
     assert abs(sum(shares.values()) - 1) < 1e-9
     assert max(shares.values()) * len(shares) < 1.35
 

@@ -135,7 +135,7 @@ def test_expired_files_are_removed_by_gc_but_not_in_background(has_restarted: bo
 @pytest.mark.slow
 def test_expired_files_make_room_for_import() -> None:
     async def test(world: SimCluster) -> None:
-        world.node("n1").services.store.set_quota(3 * len(LARGE) // 2)
+        world.node("n1").services.store.quota.limit_bytes = 3 * len(LARGE) // 2
         await unplug(world, "n0")
         for number in range(3):
             await put(world, "n1", LARGE + bytes([number]), f"build-{number}", ttl_s=10)

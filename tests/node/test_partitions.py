@@ -169,7 +169,7 @@ def test_provisional_write_is_not_evicted() -> None:
             await put(world, "n2", LARGE, copies=1)
             await world.export("n3", "model", sync=True)  # With this copy, one is spare.
             await trio.sleep(10)
-            world.node("n2").services.store.set_quota(3 * len(LARGE) // 2)
+            world.node("n2").services.store.quota.limit_bytes = 3 * len(LARGE) // 2
             with pytest.raises(NoSpace):
                 await put(world, "n2", LARGE[::-1], "other")
         assert await read_content(world, "n2", "model") == LARGE

@@ -21,7 +21,7 @@ CONTENT = make_content(0, PIECES * PIECE_BYTES)
 
 async def publish(world: SimCluster, quota_pieces: int, cid: str = "big") -> None:
     await world.import_content("n0", cid, 0, content=CONTENT)
-    world.node("n1").services.store.set_quota(quota_pieces * PIECE_BYTES)
+    world.node("n1").services.store.quota.limit_bytes = quota_pieces * PIECE_BYTES
 
 
 async def read_pieces(world: SimCluster, first: int, count: int = 1, cid: str = "big") -> None:
@@ -165,7 +165,7 @@ def test_file_of_directory_is_charged_alone() -> None:
     async def test(world: SimCluster) -> None:
         await import_directory(world, "model", files)
         node = world.node("n1")
-        node.services.store.set_quota(30 * PIECE_BYTES)
+        node.services.store.quota.limit_bytes = 30 * PIECE_BYTES
         async with node.open_reader(query("model"), path="c", prefetch=False) as reader:
             assert await reader.read(0, reader.size) == files["c"]
         assert 20 <= count_charged_pieces(world) <= 23

@@ -125,7 +125,7 @@ def test_pieces_stay_when_repair_has_no_space() -> None:
     async def test(world: SimCluster) -> None:
         await import_layout(world, "linked")
         await world.export("n1", "report", sync=True)
-        world.node("n0").services.store.set_quota(SIZE // 2)
+        world.node("n0").services.store.quota.limit_bytes = SIZE // 2
         add_bad_sector(world, "n0")
         (unchecked,) = (await verify(world, "n0")).unchecked
         assert unchecked.code == "no_space"

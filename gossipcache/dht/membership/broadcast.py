@@ -75,9 +75,6 @@ class BroadcastQueue:
         """The number of queued updates."""
         self._order = 0
 
-    def __len__(self) -> int:
-        return self.count
-
     @property
     def is_backlogged(self) -> bool:
         """Whether more than `MAX_GOSSIP_BACKLOG` updates are queued."""

@@ -229,7 +229,7 @@ class StatusReporter:
             digest=ring.digest.hex(),
             schedulers=tuple(
                 RingShare(node.hex(), self.members.get_name(node), share)
-                for node, share in ring.compute_ownership().items()
+                for node, share in ring.ownership.items()
             ),
             owner=replicas[0].hex() if replicas else None,
             replicas=tuple(node.hex() for node in replicas[1:]),

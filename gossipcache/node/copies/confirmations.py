@@ -74,15 +74,8 @@ class CopyConfirmer:
         self._evicting_blobs: list[BlobId] = []
         """The blobs that this node has marked, and so does not confirm."""
         self.is_draining = False
-        """Whether this node is about to leave. That marks every blob."""
+        """Whether this node is about to leave. It then neither confirms nor accepts copies."""
         self.transport.register_handler(ConfirmCopiesRequest, self._handle_request)
-
-    def start_draining(self) -> None:
-        """Stop confirming and accepting copies, because this node is about to leave."""
-        self.is_draining = True
-
-    def stop_draining(self) -> None:
-        self.is_draining = False
 
     def is_confirmed(self, check: CopyCheck) -> bool:
         return self.count_machines(check.list_nodes("confirmed")) >= check.required_count

@@ -425,12 +425,14 @@ class WritableCatalog(Catalog):
             old = self.find_deletion(task_id)
             if old is None or deletion.supersedes(old):
                 changes[_DELETION + task_id] = _encode(deletion)
-        self._write_if_any(changes, "best_effort")
+        if changes:
+            self._write_journal(changes, "best_effort")
 
     def remove_deletions(self, should_remove: Callable[[Deletion], bool]) -> None:
         """Forget the deletions for which `should_remove` returns true."""
         keys = [_DELETION + key for key, item in self.iter_deletions() if should_remove(item)]
-        self._write_if_any(dict.fromkeys(keys), "best_effort")
+        if keys:
+            self._write_journal(dict.fromkeys(keys), "best_effort")
 
     def flush(self) -> None:
         """Save recent uses, and retry the writes that the disk refused."""
@@ -443,10 +445,6 @@ class WritableCatalog(Catalog):
         for blob_id, used_at in uses.items():
             if self._unsaved_uses[blob_id] == used_at:
                 del self._unsaved_uses[blob_id]
-
-    def _write_if_any(self, changes: dict[bytes, bytes | None], durability: Durability) -> None:
-        if changes:
-            self._write_journal(changes, durability)
 
     def _apply_changes(self, changes: dict[bytes, bytes | None], durability: Durability) -> None:
         before = list(map(self._get_value, changes))

@@ -90,9 +90,6 @@ class Store:
         """Return a place for new content, to be passed to `Committer.commit`."""
         return Staging(self.files, self.quota)
 
-    def set_quota(self, limit_bytes: int) -> None:
-        self.quota.limit_bytes = limit_bytes
-
     def flush(self) -> None:
         """Save recent uses, and retry the writes that the disk refused."""
         with self._catalog.lock:

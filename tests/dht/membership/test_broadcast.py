@@ -28,7 +28,7 @@ def test_queue_prefers_least_transmitted_then_newest() -> None:
     taken = [queue.take_updates(room, max_transmits=2)[0] for _ in range(7)]
     order = [[make_record(2)], [make_record(1)], [make_record(0)]]
     assert taken == [*order, *order, []]
-    assert len(queue) == 0
+    assert queue.count == 0
 
 
 def test_update_is_deferred_when_datagram_is_full() -> None:
@@ -58,7 +58,7 @@ def test_dead_verdict_replaces_suspect_verdict_from_same_accuser() -> None:
     queue.add_accusation(suspect)
     queue.add_accusation(dead)
     assert queue.take_updates(1000, max_transmits=3) == ([], [dead])
-    assert len(queue) == 1
+    assert queue.count == 1
 
 
 def test_echoes_reduce_retransmissions_down_to_minimum() -> None:
@@ -66,7 +66,7 @@ def test_echoes_reduce_retransmissions_down_to_minimum() -> None:
     queue.add_record(node_id(0), make_record(0))
     assert not queue.record_duplicate(make_record(1))
     sent = 0
-    while len(queue):
+    while queue.count:
         sent += len(queue.take_updates(1000, max_transmits=12)[0])
         for _ in range(50):
             queue.record_duplicate(make_record(0))
@@ -90,7 +90,7 @@ def test_discard_suspicions_keeps_dead_verdicts() -> None:
     queue.add_accusation(dead)
     queue.discard_suspicions(node_id(0))
     assert queue.take_updates(1000, max_transmits=3) == ([], [dead])
-    assert len(queue) == 1
+    assert queue.count == 1
 
 
 def test_max_encoded_size_is_upper_bound() -> None:
@@ -124,7 +124,7 @@ def test_each_update_is_sent_exactly_max_transmits_times(
             accusation = sign_accusation(identity(9), CLUSTER_ID, node_id(number), 1, "suspect")
             queue.add_accusation(accusation)
             current[number, False] = accusation
-    assert len(queue) == len(current)
+    assert queue.count == len(current)
     taken: list[object] = []
     for _ in range(200):
         records, accusations = queue.take_updates(budget_bytes, limit)

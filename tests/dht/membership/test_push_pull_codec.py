@@ -124,7 +124,7 @@ def test_digest_mismatch_triggers_push_pull_when_gossip_is_idle(
     cluster.start_converged(4)
     cluster.run(10)
     for core in cluster.cores.values():
-        assert len(core.state.queue) == 0
+        assert core.state.queue.count == 0
     extra = cluster.start(5)
     cluster.cores[2].merge_remote_state([extra.me.record], [], cluster.now, rebroadcast=False)
     cluster.log.clear()

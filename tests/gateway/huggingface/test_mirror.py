@@ -387,7 +387,7 @@ def test_private_copy_is_evicted_when_space_is_needed(run_mirror: ScenarioRunner
         size = len(FILES["model.bin"])
         await scenario.download(PEER, "model.bin")
         store = scenario.cluster.world.node(PEER).services.store
-        store.set_quota(store.catalog.used_bytes + size // 2)
+        store.quota.limit_bytes = store.catalog.used_bytes + size // 2
         await scenario.put(PEER, bytes([1]) * size, "team/notes")
         assert await scenario.download(PEER, "model.bin") == FILES["model.bin"]
         assert scenario.origin.requests["model.bin"] > 1
@@ -421,7 +421,7 @@ def test_mirror_keeps_only_copy_of_build_result_when_store_is_full(
         result = bytes(size)
         await scenario.put(PEER, result, retention="cache")
         store = world.node(PEER).services.store
-        store.set_quota(store.catalog.used_bytes + size // 2)
+        store.quota.limit_bytes = store.catalog.used_bytes + size // 2
         response = await scenario.request(PEER, f"/lab/model/resolve/{COMMIT}/model.bin")
         assert sha256(result) in [task.name for task in world.node(PEER).list_tasks()]
         assert (response.status, response.data) == (200, FILES["model.bin"])

@@ -66,7 +66,7 @@ def test_trusted_member_does_not_rely_on_untrusted_copy() -> None:
         assert not await delete_local(world, "n0", "model")
         await world.export("n1", "model", sync=True)
         assert await delete_local(world, "n0", "model")
-        world.node("n1").services.store.set_quota(SIZE)
+        world.node("n1").services.store.quota.limit_bytes = SIZE
         with pytest.raises(NoSpace):
             await world.import_content("n1", "next", SIZE)
 
@@ -83,7 +83,7 @@ def test_reader_relies_on_any_member() -> None:
         await world.import_content("n0", "next", SIZE)
         for name in readers:
             await world.export(name, "model", sync=True)
-        world.node(readers[0]).services.store.set_quota(SIZE)
+        world.node(readers[0]).services.store.quota.limit_bytes = SIZE
         await world.export(readers[0], "next", sync=True)
         assert list_complete(world, readers[0]) == ["next"]
 
@@ -101,7 +101,7 @@ def test_copies_on_one_machine_count_once() -> None:
         assert not await delete_local(world, first, "model")
         await world.import_content(first, "model", SIZE, copies=2)
         (holder,) = [name for name in ("n0", "n1") if list_complete(world, name)]
-        world.node(holder).services.store.set_quota(SIZE)
+        world.node(holder).services.store.quota.limit_bytes = SIZE
         with pytest.raises(NoSpace):
             await world.import_content(holder, "next", SIZE)
 

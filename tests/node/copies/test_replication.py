@@ -676,7 +676,7 @@ def test_node_evicts_nothing_for_copy_when_peer_has_published_it(size: int) -> N
         await world.import_content("n1", "own", LONG, retention="cache")
         await world.import_content("n2", "shared/model", size)
         await world.export("n0", "shared/model", sync=True)
-        world.node("n1").services.store.set_quota(LONG)
+        world.node("n1").services.store.quota.limit_bytes = LONG
         signed = get_current(world, "n0", "shared/model").signed
         assert (await request_copy(world, "n0", "n1", signed, "copy")).code == NoSpace.code
         assert list_complete(world, "n1") == ["own"]
@@ -737,7 +737,7 @@ def test_node_evicts_last_cached_copy_for_wanted_copy_but_not_for_relay(
     async def test(world: SimCluster) -> None:
         await world.import_content("n1", "own", SIZE, retention="cache")
         await world.import_content("n0", "model", size)
-        world.node("n1").services.store.set_quota(SIZE)
+        world.node("n1").services.store.quota.limit_bytes = SIZE
         signed = get_current(world, "n0", "model").signed
         assert (await request_copy(world, "n0", "n1", signed, "cache")).code == NoSpace.code
         assert (await request_copy(world, "n0", "n1", signed, mode)).is_complete

@@ -444,7 +444,7 @@ def test_download_evicts_only_for_segments_that_are_not_stored(free_pieces: int)
         await world.export("n1", "spare")
         await trio.sleep(5)
         store = world.node("n1").services.store
-        store.set_quota(store.catalog.used_bytes + free_pieces * PIECE_BYTES)
+        store.quota.limit_bytes = store.catalog.used_bytes + free_pieces * PIECE_BYTES
         await import_directory(world, "v2", PARTS | CHANGED)
         assert await count_fetched_bytes(world, "v2", PARTS | CHANGED) <= 21 * PIECE_BYTES
         kept = {task.name for task in world.node("n1").list_tasks()}
@@ -460,7 +460,7 @@ def test_download_evicts_old_version_when_both_do_not_fit() -> None:
         await count_fetched_bytes(world, "v1", PARTS)
         await trio.sleep(5)
         store = world.node("n1").services.store
-        store.set_quota(store.catalog.used_bytes + 10 * PIECE_BYTES)
+        store.quota.limit_bytes = store.catalog.used_bytes + 10 * PIECE_BYTES
         await import_directory(world, "v2", PARTS | CHANGED)
         await count_fetched_bytes(world, "v2", PARTS | CHANGED)
         assert [task.name for task in world.node("n1").list_tasks()] == ["v2"]

@@ -231,7 +231,7 @@ def test_directory_patch_needs_neither_space_nor_work_for_shared_segments() -> N
     async def test(world: SimCluster) -> None:
         world.machines["n1"].disk.make_dirs(DATA_DIR)
         await publish_directory(world, 0)
-        world.node("n1").services.store.set_quota(7 * SIZE)
+        world.node("n1").services.store.quota.limit_bytes = 7 * SIZE
         assert await publish_directory(world, 1) < SIZE // 10
         [patch] = get_current(world, "n1", "model").signed.manifest.patches
         listing_bytes = PIECE_BYTES
@@ -414,7 +414,7 @@ def test_export_downloads_remaining_pieces_when_base_is_corrupt() -> None:
 def test_export_evicts_base_when_only_one_version_fits() -> None:
     async def test(world: SimCluster) -> None:
         await seed(world)
-        world.node("n1").services.store.set_quota(SIZE + PIECE_BYTES)
+        world.node("n1").services.store.quota.limit_bytes = SIZE + PIECE_BYTES
         await publish(world, 1)
         assert await export(world) == SIZE
         assert list_states(world, "n1", "model") == ["current"]
@@ -428,7 +428,7 @@ def test_export_keeps_base_when_other_content_can_be_evicted() -> None:
         await world.import_content("n0", "other", SIZE)
         await world.export("n1", "other", sync=True)
         await seed(world)
-        world.node("n1").services.store.set_quota(2 * SIZE + 2 * PIECE_BYTES)
+        world.node("n1").services.store.quota.limit_bytes = 2 * SIZE + 2 * PIECE_BYTES
         await publish(world, 1)
         assert await export(world) < MAX_PATCH_BYTES
 
@@ -441,7 +441,7 @@ def test_export_keeps_base_when_space_runs_out_during_patch_download() -> None:
         async def lower_quota() -> None:
             while not list_patches(world, "n1"):  # noqa: ASYNC110
                 await trio.sleep(0.0001)
-            world.node("n1").services.store.set_quota(2 * SIZE + 2 * PIECE_BYTES)
+            world.node("n1").services.store.quota.limit_bytes = 2 * SIZE + 2 * PIECE_BYTES
 
         await seed(world)
         await world.import_content("n0", "other", SIZE)
@@ -459,7 +459,7 @@ def test_export_keeps_base_when_space_runs_out_during_patch_download() -> None:
 def test_import_succeeds_when_patch_exceeds_quota() -> None:
     async def test(world: SimCluster) -> None:
         await seed(world)
-        world.node("n0").services.store.set_quota(2 * SIZE + 100)
+        world.node("n0").services.store.quota.limit_bytes = 2 * SIZE + 100
         await publish(world, 1)
         assert await export(world) == SIZE
         assert get_used_bytes(world, "n0") == 2 * SIZE

@@ -35,7 +35,7 @@ def test_read_fails_when_no_node_can_relay() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "file", 3 * PIECE_BYTES)
         await FaultInjector(world).inject(BROKEN_LINK)
-        world.node("n2").services.confirmer.start_draining()
+        world.node("n2").services.confirmer.is_draining = True
         with pytest.raises(NodeUnreachable, match=r"n2: .*drained"):
             await read_content(world, "n1", "file")
 

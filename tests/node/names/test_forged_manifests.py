@@ -371,7 +371,7 @@ def test_read_document_rejects_forged_content_when_store_is_full() -> None:
         await write_record(cluster, attacker, forged)
         await store_on_attacker(cluster, attacker, forged, content)
         services = cluster.world.node(PEER).services
-        services.store.set_quota(1)
+        services.store.quota.limit_bytes = 1
         with pytest.raises(IntegrityError):
             await services.indexes.read_document(TaskQuery(CID))
 

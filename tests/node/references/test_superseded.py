@@ -204,7 +204,7 @@ def test_delete_removes_superseded_content() -> None:
 @pytest.mark.parametrize("is_disk_full", [False, True])
 def test_superseded_content_is_evicted_first(is_disk_full: bool) -> None:
     async def test(world: SimCluster) -> None:
-        world.node("n0").services.store.set_quota(4 * SIZE)
+        world.node("n0").services.store.quota.limit_bytes = 4 * SIZE
         await world.import_content("n0", "other", SIZE)
         await import_latest(world, "n0", make_content(0))
         await world.export("n1", "other")

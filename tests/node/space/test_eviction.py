@@ -257,7 +257,7 @@ def test_eviction_finds_expired_task_without_inspecting_others() -> None:
 
 async def evict_all(world: SimCluster, machine: str) -> GcResult:
     """Collect garbage under a quota that leaves room for nothing."""
-    world.node(machine).services.store.set_quota(1)
+    world.node(machine).services.store.quota.limit_bytes = 1
     return await world.run_on_node(machine, lambda node: node.gc())
 
 
@@ -319,7 +319,7 @@ def test_export_evicts_wanted_copy_with_cache_retention_when_another_exists() ->
     async def test(world: SimCluster) -> None:
         await import_latest(world, "n0", make_content(0, SIZE), retention="cache", copies=2)
         await world.import_content("n0", "other", SIZE)
-        world.node("n1").services.store.set_quota(SIZE)
+        world.node("n1").services.store.quota.limit_bytes = SIZE
         await world.export("n1", "other", sync=True)
         assert list_complete(world, "n1") == ["other"]
 
@@ -330,7 +330,7 @@ def test_export_evicts_wanted_copy_with_cache_retention_when_another_exists() ->
 def test_gc_dry_run_stops_once_quota_would_be_met() -> None:
     async def test(world: SimCluster) -> None:
         await fill_store(world)
-        world.node("n1").services.store.set_quota(3 * SIZE)
+        world.node("n1").services.store.quota.limit_bytes = 3 * SIZE
         assert (await world.node("n1").gc(dry_run=True)).freed_bytes == SIZE
 
     run_in_cluster(test, nodes=2)
@@ -394,7 +394,7 @@ def test_gc_dry_run_does_not_list_copy_that_is_being_read() -> None:
         await world.export("n1", "model", sync=True)
         node = world.node("n1")
         async with node.open_reader(query("model")):
-            node.services.store.set_quota(1)
+            node.services.store.quota.limit_bytes = 1
             assert not (await node.gc(dry_run=True)).removed
 
     run_in_cluster(test, nodes=2)

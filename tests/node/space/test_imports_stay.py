@@ -42,7 +42,7 @@ async def lose_catalog(world: SimCluster) -> str:
 
 
 async def renew_elsewhere(world: SimCluster) -> str:
-    world.node("n1").services.store.set_quota(3 * SIZE)
+    world.node("n1").services.store.quota.limit_bytes = 3 * SIZE
     await world.import_content("n1", "model", 0, content=CONTENT)
     return "model"
 
@@ -101,7 +101,7 @@ def test_download_stays_once_same_content_is_imported() -> None:
     async def test(world: SimCluster) -> None:
         await import_and_spread(world)
         for name in ("n1", "n2"):
-            world.node(name).services.store.set_quota(3 * SIZE)
+            world.node(name).services.store.quota.limit_bytes = 3 * SIZE
         await world.import_content("n1", "model", 0, content=CONTENT)
         await world.import_content("n2", "next", 3 * SIZE)
         with pytest.raises(NoSpace):

@@ -107,7 +107,7 @@ def test_store_rejects_content_that_does_not_match_manifest(sim: SimHarness) -> 
 
 
 def test_commit_leaves_nothing_when_sync_fails(sim: SimHarness) -> None:
-    sim.store.set_quota(4 * PIECE)
+    sim.store.quota.limit_bytes = 4 * PIECE
     for import_content in (sim.import_bytes, lambda data: import_pack(sim, {"a": data, "b": b"x"})):
         sim.disk.fail_next("sync")
         with pytest.raises(OSError, match="error"):
@@ -170,7 +170,10 @@ def test_second_name_is_refused_when_borrowed_file_cannot_be_copied(
     sim: SimHarness, is_full: bool, error: type[Exception]
 ) -> None:
     path = borrow(sim)
-    sim.store.set_quota(0) if is_full else overwrite(sim, path, 0)
+    if is_full:
+        sim.store.quota.limit_bytes = 0
+    else:
+        overwrite(sim, path, 0)
     with pytest.raises(error):
         sim.commit([refer_to(NEW, cid="other")])
     assert sim.store.catalog.list_task_ids() == [TASK]

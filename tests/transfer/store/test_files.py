@@ -147,7 +147,7 @@ def test_pack_omits_only_members_that_do_not_fit(
             raise NoSpace("the disk is full")
 
     if limit == "quota":
-        os_harness.store.set_quota(8192)
+        os_harness.store.quota.limit_bytes = 8192
     else:
         monkeypatch.setattr(OsFile, "write_at", write_half)
     references = [refer_to(content, cid=str(len(content))) for content in contents]

@@ -73,7 +73,7 @@ def test_exported_file_is_charged_once_when_its_other_link_is_borrowed(sim: SimH
 
 
 def test_abandoned_file_keeps_out_everything_but_linked_import(sim: SimHarness) -> None:
-    sim.store.set_quota(PIECE)
+    sim.store.quota.limit_bytes = PIECE
     path = sim.write_source("source", NEW)
     borrow(sim, path)
     sim.disk.remove(path)

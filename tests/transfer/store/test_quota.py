@@ -17,7 +17,7 @@ def check_available(harness: StoreHarness, size_bytes: int) -> None:
 
 
 def test_quota_counts_downloads_and_reservations_but_not_holes(sim: SimHarness) -> None:
-    sim.store.set_quota(10 * PIECE)
+    sim.store.quota.limit_bytes = 10 * PIECE
     content = random_content(PIECE) + bytes(20 * PIECE) + random_content(PIECE)
     sim.begin_download(content, manifest_for(content))
     staging = sim.store.stage()
@@ -32,7 +32,7 @@ def test_quota_counts_downloads_and_reservations_but_not_holes(sim: SimHarness) 
 def test_quota_suggests_deleting_only_when_file_could_fit(
     sim: SimHarness, size_bytes: int, can_fit: bool
 ) -> None:
-    sim.store.set_quota(10 * PIECE)
+    sim.store.quota.limit_bytes = 10 * PIECE
     sim.import_bytes(b"x")
     with pytest.raises(NoSpace) as full:
         sim.store.quota.reserve(size_bytes)

@@ -68,10 +68,10 @@ def test_verify_recovers_content_when_borrowed_file_has_grown(
     overwrite(sim, path := borrow(sim, content), len(content), b"more")
     with pytest.raises(IntegrityError):
         sim.content()
-    sim.store.set_quota(0 if is_full else 10**6)
+    sim.store.quota.limit_bytes = 0 if is_full else 10**6
     assert sim.store.verifier.verify(sim.blob().blob_id) == ()
     assert sim.blob().have.complete
     assert sim.blob().is_complete == (not is_full or not content)
-    sim.store.set_quota(10**6)
+    sim.store.quota.limit_bytes = 10**6
     complete_download(sim, content, sim.manifest())
     assert (sim.content(), sim.read(path)) == (content, content + b"more")
