@@ -58,6 +58,7 @@ from gossipcache.system.concurrency import (
     Wakeup,
     log_errors,
     run_and_log_errors,
+    shorten_deadline,
     supervise,
 )
 from gossipcache.system.decision_log import DecisionLog
@@ -87,6 +88,11 @@ class HolderLookup:
     has_all_pieces: bool
     offline: tuple[NodeId, ...] = ()
     """Holders that the replicas reported but that this node considers dead."""
+
+    @property
+    def complete(self) -> list[NodeId]:
+        """The live holders that have all pieces."""
+        return [holder.node_id for holder in self.online if holder.complete]
 
 
 class SchedulerClient:
@@ -197,7 +203,7 @@ class SchedulerClient:
                 if not pending:
                     break
                 if all(announcer.is_announced(task_id) for task_id in pending):
-                    _shorten_deadline(scope, SLOW_REPLICA_FLUSH_WAIT_S)
+                    shorten_deadline(scope, SLOW_REPLICA_FLUSH_WAIT_S)
                 await self._request_finished.wait()
         return frozenset(task_id for task_id in pending if not announcer.is_announced(task_id))
 
@@ -231,7 +237,7 @@ class SchedulerClient:
             _merge_holders(found, response)
             has_quorum = covered and response_count > len(replicas) // 2
             wait_s = SLOW_REPLICA_QUORUM_WAIT_S if has_quorum else SLOW_REPLICA_WAIT_S
-            _shorten_deadline(nursery.cancel_scope, wait_s)
+            shorten_deadline(nursery.cancel_scope, wait_s)
 
         def query_all(nodes: Iterable[NodeId]) -> None:
             for node in nodes:
@@ -285,7 +291,7 @@ class SchedulerClient:
                 del remaining[: len(response.copies)]
                 if len(rows) == len(replicas):
                     wait_s = SLOW_REPLICA_WAIT_S if without_quorum else SLOW_REPLICA_QUORUM_WAIT_S
-                    _shorten_deadline(nursery.cancel_scope, wait_s)
+                    shorten_deadline(nursery.cancel_scope, wait_s)
 
         async with trio.open_nursery() as nursery:
             for replica, assigned in self._group_by_live_replica(replicas).items():
@@ -326,7 +332,7 @@ class SchedulerClient:
                 )
                 sampled.extend(response.task_ids)
                 totals.append(response.total)
-                _shorten_deadline(nursery.cancel_scope, SLOW_REPLICA_WAIT_S)
+                shorten_deadline(nursery.cancel_scope, SLOW_REPLICA_WAIT_S)
 
         async with trio.open_nursery() as nursery:
             for replica in filter(self._is_alive, self._announcer.list_replicas()):
@@ -406,10 +412,6 @@ def _merge_holders(found: dict[NodeId, HolderEntry], response: HoldersResponse) 
         known = found.get(entry.node_id)
         if known is None or (known.complete, known.pieces) < (entry.complete, entry.pieces):
             found[entry.node_id] = entry
-
-
-def _shorten_deadline(scope: trio.CancelScope, wait_s: float) -> None:
-    scope.deadline = min(scope.deadline, trio.current_time() + wait_s)
 
 
 def make_announce_timeout_error() -> TimedOut:

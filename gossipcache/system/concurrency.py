@@ -157,6 +157,11 @@ async def cancel_when_set(event: trio.Event, scope: trio.CancelScope) -> None:
     scope.cancel()
 
 
+def shorten_deadline(scope: trio.CancelScope, wait_s: float) -> None:
+    """Make `scope` expire in `wait_s` seconds, unless it expires earlier anyway."""
+    scope.deadline = min(scope.deadline, trio.current_time() + wait_s)
+
+
 async def run_with_background(
     background: Callable[[], Awaitable[object]], work: Callable[[], Awaitable[R]]
 ) -> R:
