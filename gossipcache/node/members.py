@@ -134,6 +134,11 @@ class Members:
             return member.name
         return self.membership.last_names.get(node, node.hex())
 
+    def format_address(self, node: NodeId) -> str:
+        """Return a member's primary address, or an empty string if it is unknown."""
+        member = self.membership.get_member(node)
+        return "" if member is None else str(member.address)
+
     def has_name(self, node: NodeId) -> bool:
         """Return whether we know `node` by more than its id."""
         return self.get_name(node) != node.hex()

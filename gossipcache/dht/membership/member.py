@@ -123,6 +123,11 @@ class Member:
         """Whether the member is a live, active scheduler."""
         return self.is_live and self.phase == "active" and "scheduler" in self.roles
 
+    @property
+    def process_id(self) -> int:
+        """A number that increases when the member restarts."""
+        return self.incarnation >> INCARNATION_COUNTER_BITS
+
     def with_state(self, state: MemberState) -> Member:
         """Return a copy with `state` replaced."""
         disk_fault = self.disk_fault if state == "suspect" else ""

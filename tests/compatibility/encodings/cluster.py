@@ -27,7 +27,7 @@ from gossipcache.gateway.s3.listings import encode_continuation_token
 from gossipcache.home.directory import Home
 from gossipcache.model.config import ALL_ROLES
 from gossipcache.model.ids import BlobId, TaskId, derive_task_id, normalize_cid
-from gossipcache.node.commands.single_flight import _ClaimChain, get_process_id
+from gossipcache.node.commands.single_flight import _ClaimChain
 from gossipcache.node.copies.replicator import rank_nodes
 from gossipcache.node.names.conflicts import _build_copy_manifest
 from gossipcache.protocol import manifest
@@ -148,7 +148,7 @@ def _make_member(number: int) -> member.Member:
 
 def _read_member(data: bytes) -> list[Any]:
     found = member.GossipVerifier(CLUSTER_ID).verify_record(decode(data, Signed))
-    return [found.node_id, found.addresses, found.incarnation, found.build, get_process_id(found)]
+    return [found.node_id, found.addresses, found.incarnation, found.build, found.process_id]
 
 
 def _describe_membership() -> dict[str, Any]:

@@ -34,7 +34,7 @@ from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import Exchange, HttpRequest
 from gossipcache.model.config import ALL_ROLES, GatewayConfig, Role
 from gossipcache.model.ids import Address
-from gossipcache.node.commands.single_flight import PROCESS_KEY, build_claim_name, get_process_id
+from gossipcache.node.commands.single_flight import PROCESS_KEY, build_claim_name
 from gossipcache.requests import ImportRequest, TaskQuery
 from gossipcache.system.filesystem import BytesFile
 from gossipcache.system.work_queue import Job
@@ -322,7 +322,7 @@ def test_mirror_ignores_revisions_of_peer(run_mirror: ScenarioRunner, gateway: s
 def test_mirror_serves_origin_when_peer_claims_names(run_mirror: ScenarioRunner) -> None:
     async def test(scenario: MirrorScenario) -> None:
         services = scenario.cluster.world.node(ATTACKER).services
-        claim = ((PROCESS_KEY, str(get_process_id(services.membership.me))),)
+        claim = ((PROCESS_KEY, str(services.membership.me.process_id)),)
         for name in (build_revision_name(COMMIT), build_file_name("model.py")):
             await scenario.put(ATTACKER, b"", build_claim_name(name).cid, metadata=claim)
         assert await scenario.download(SCHEDULER, "model.py") == FILES["model.py"]
@@ -337,7 +337,7 @@ def test_mirror_ends_response_when_live_claimant_never_fetches(
 ) -> None:
     async def test(scenario: MirrorScenario) -> None:
         services = scenario.cluster.world.node(OTHER_SCHEDULER).services
-        claim = ((PROCESS_KEY, str(get_process_id(services.membership.me))),)
+        claim = ((PROCESS_KEY, str(services.membership.me.process_id)),)
         name = build_claim_name(build_file_name("model.py"))
         await scenario.put(OTHER_SCHEDULER, b"", name.cid, metadata=claim)
         await scenario.request(SCHEDULER, f"/api/models/lab/model/revision/{COMMIT}")
