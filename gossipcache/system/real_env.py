@@ -15,6 +15,7 @@ from typing import TypeVar
 
 import trio
 
+from gossipcache.errors import is_thread_limit
 from gossipcache.system.concurrency import ThreadStartError, run_in_thread
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.env import MAX_CONNECTIONS, Env, SerialWorker
@@ -40,7 +41,12 @@ class ThreadWorkerPool:
     def __init__(self, limit: int | None = None) -> None:
         self._limiter = trio.CapacityLimiter(limit or max(MIN_WORKER_THREADS, 2 * _count_cpus()))
         self._spare = ThreadPoolExecutor(max_workers=1)
-        self._spare.submit(lambda: None)  # This starts its thread.
+        try:
+            self._spare.submit(lambda: None)  # This starts its thread.
+        except RuntimeError as error:
+            # Executors also refuse work once the main thread has ended, but a node may outlive it.
+            if is_thread_limit(error):
+                raise
         self._spare_lock = trio.Lock()
         self._next_warning_at = 0.0
 

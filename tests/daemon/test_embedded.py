@@ -155,6 +155,30 @@ def test_forked_worker_does_not_keep_socket_of_killed_node_open(tmp_path: Path) 
             os.kill(worker, signal.SIGKILL)
 
 
+OUTLIVES_MAIN_THREAD = """
+import sys, threading, trio
+from gossipcache import open_node
+
+async def main():
+    async with open_node(sys.argv[1]) as cache:
+        await cache.import_bytes(b"data", "x")
+        print(await cache.read("x"))
+
+def work():
+    threading.main_thread().join()
+    trio.run(main)
+
+threading.Thread(target=work).start()
+"""
+
+
+@pytest.mark.slow
+def test_node_starts_in_thread_that_outlives_main_thread(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", OUTLIVES_MAIN_THREAD, str(tmp_path / "home")]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert done.stdout == "b'data'\n", done.stderr
+
+
 async def test_sync_client_raises_instead_of_deadlocking_on_node_thread(tmp_path: Path) -> None:
     async with open_node(tmp_path / "home"):
         with pytest.raises(UsageError, match="AsyncCache"):
