@@ -1,7 +1,8 @@
-"""End-to-end tests of a node that has reached a limit on its descriptors or threads."""
+"""End-to-end tests of a process that has reached a limit on its descriptors or threads."""
 
 from __future__ import annotations
 
+import itertools
 import os
 import resource
 from pathlib import Path
@@ -34,6 +35,24 @@ def test_node_names_limit_on_descriptors_and_recovers(tmp_path: Path) -> None:
 
         resource.prlimit(pid, resource.RLIMIT_NOFILE, limits)
         node.import_file(source, "file")
+
+
+def test_export_names_limit_when_client_cannot_receive_descriptor(tmp_path: Path) -> None:
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with testing.cluster(1) as (node,):
+        node.import_bytes(os.urandom(2**20), "file")
+        node.export("file", tmp_path / "first")  # This loads the modules.
+        try:
+            # Each step of the export in turn is the first to find no free descriptor.
+            for limit in itertools.count(3):
+                resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limits[1]))
+                try:
+                    node.export("file", tmp_path / str(limit))
+                    break
+                except GossipcacheError as error:
+                    assert "open files" in str(error)  # noqa: PT017 (the last attempt succeeds)
+        finally:
+            resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
 
 @pytest.mark.skipif(os.getuid() == 0, reason="root is exempt from 'ulimit -u'")

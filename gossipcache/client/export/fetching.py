@@ -82,9 +82,10 @@ def _adopt_stored_copy(
     from gossipcache.system.disk import OsFile
     from gossipcache.system.segmented_file import SegmentedFile
 
-    base, *segments = [stack.enter_context(closing(OsFile(fd, output))) for fd in fds]
-    if len(segments) != len(result.segments):  # The kernel drops those that exceed RLIMIT_NOFILE.
+    files = [stack.enter_context(closing(OsFile(fd, output))) for fd in fds]
+    if len(files) != 1 + len(result.segments):  # The kernel drops those that exceed RLIMIT_NOFILE.
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE), str(output))
+    base, *segments = files
     file: DiskFile = base
     if segments:
         file = SegmentedFile(base, result.size, result.segments, segments.__getitem__)
