@@ -44,7 +44,7 @@ THREADED_SEND_MIN_BYTES = 2**20
 THREADED_SEND_TIMEOUT_US = 50_000
 """How long that thread waits for the client. The event loop waits for slower ones."""
 IDLE_TIMEOUT_S = 60.0
-CONNECTION_SLOT_TIMEOUT_S = 10.0
+CONNECTION_SLOT_TIMEOUT_S = 20.0
 """If no slot has been released for this long, the queue for them may be standing still."""
 EVICTION_INTERVAL_S = 1.0
 """How often a connection that waits for a slot looks for an idle one whose grace has ended."""

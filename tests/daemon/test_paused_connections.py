@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import h11
 import pytest
 import trio
+from trio.testing import MockClock
 
 from gossipcache.httpd.connection import (
     ConnectionLimiter,
@@ -35,3 +38,16 @@ async def test_sending_connection_is_paused_only_when_its_socket_is_full(
                 was_paused |= connection.is_paused()
             nursery.cancel_scope.cancel()
     assert was_paused == is_blocked
+
+
+async def test_connection_gets_slot_when_its_holder_pauses_for_15_seconds(
+    autojump_clock: MockClock,
+) -> None:
+    limiter = ConnectionLimiter(1)
+    await limiter.acquire("holder", waits_for_work=True)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(partial(limiter.acquire, "waiter", waits_for_work=True))
+        with limiter.count_as_paused("holder"):
+            await trio.sleep(15)
+        limiter.release("holder")
+    assert limiter.is_full
