@@ -14,7 +14,7 @@ from gossipcache.home.private_files import get_user_temp_path, require_owned_by_
 from gossipcache.system.paths import is_present
 
 ROOT_CACHE_PATH = "/var/cache/gossipcache-root"
-"""Stands in for root's cache directory if the environment names that of another user."""
+"""Stands in for root's cache directory if that is read-only, or another user's."""
 
 
 def resolve_home(path: str | None) -> Home:
@@ -136,7 +136,7 @@ def _find_root_cache() -> str:
     with suppress(RuntimeError):
         directory = _get_user_cache()
         is_own = os.lstat(find_existing_ancestor(os.path.abspath(directory))).st_uid == 0
-        if is_own:  # `sudo -E` keeps the user's `$HOME`.
+        if is_own and can_create_directory(directory):  # `sudo -E` keeps the user's `$HOME`.
             return directory
     return ROOT_CACHE_PATH
 

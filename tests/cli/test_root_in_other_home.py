@@ -65,6 +65,15 @@ def test_root_adds_nothing_to_home_when_node_is_running(
     assert (root_directory / ".cache").exists() != keeps_environment
 
 
+def test_root_gets_checkout_when_its_cache_directory_cannot_be_created(
+    daemon: EmbeddedDaemon, root_directory: Path
+) -> None:
+    daemon.put("x", b"data")
+    give_away(daemon.home.path)
+    (root_directory / ".cache").touch()  # Unlike a mode, this stops root, as `ProtectHome=` does.
+    assert Cache(daemon.home.path).get("x").read_bytes() == b"data"
+
+
 @pytest.mark.parametrize("command", ["doctor", "import model", "node start", "cluster init"])
 def test_root_adds_nothing_to_home_when_node_has_never_run(
     run: RunCli, home: Home, command: str
