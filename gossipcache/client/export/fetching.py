@@ -66,7 +66,8 @@ def fetch_content(
         request, on_progress, None if scratch is None else scratch.fileno()
     )
     result, fds, wait = stack.enter_context(fetching)
-    if scratch is not None and not fds:
+    # If the node has not filled `scratch` either, the kernel has dropped the descriptors.
+    if scratch is not None and not fds and scratch.size() >= result.size:
         return FetchedContent(result, scratch, is_scratch=True, wait_until_verified=wait)
     return _adopt_stored_copy(result, fds, wait, output, stack)
 
