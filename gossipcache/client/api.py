@@ -104,7 +104,7 @@ _UNKNOWN_REQUEST_MESSAGES = (
 class ControlClient:
     """A thread-safe client for a node's control API.
 
-    `HttpConnection.connect` decides whether it talks to the node that uses `home` or to the
+    `HttpConnection` decides whether it talks to the node that uses `home` or to the
     system-wide node. Clients with the same home directory may share a `pool`. With `consistent`,
     every request for a task sets `TaskQuery.consistent`, and listings require a quorum too.
 
@@ -162,11 +162,9 @@ class ControlClient:
         """Return whether a node accepts connections. The connection is kept for the next call."""
         if self.has_idle_connection():
             return True
-        connection = HttpConnection(self.home)
         try:
-            connection.connect(min(self.deadline.remaining_s, RESPONSE_GRACE_S))
+            connection = HttpConnection(self.home, min(self.deadline.remaining_s, RESPONSE_GRACE_S))
         except OSError as error:
-            connection.close()
             raise_if_callers(error)
             return False
         self.uses_system_node = connection.uses_system_node
@@ -539,17 +537,8 @@ class ControlClient:
             connection.close()
 
     def _open_connection(self) -> HttpConnection:
-        connection = HttpConnection(self.home)
         try:
-            self._connect(connection)
-        except BaseException:
-            connection.close()
-            raise
-        return connection
-
-    def _connect(self, connection: HttpConnection) -> None:
-        try:
-            connection.connect(min(self.deadline.remaining_s, CONNECT_TIMEOUT_S))
+            return HttpConnection(self.home, min(self.deadline.remaining_s, CONNECT_TIMEOUT_S))
         except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError) as error:
             self.home.check_not_used_by_other_host()
             raise explain_missing_node(self.home) from error

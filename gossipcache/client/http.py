@@ -44,8 +44,6 @@ from gossipcache.system.fd_passing import (
 from gossipcache.system.fork_safety import close_in_forked_children, fork_lock
 
 if TYPE_CHECKING:
-    from io import BufferedReader
-
     from _typeshed import ReadableBuffer, WriteableBuffer
 
     Part: TypeAlias = "ReadableBuffer | PipeChunk"
@@ -116,11 +114,14 @@ def _is_reserved_for(path: Path, user: int) -> bool:
 class HttpConnection:
     """A connection that carries one request at a time and is closed in forked children."""
 
-    def __init__(self, home: Home) -> None:
+    def __init__(self, home: Home, timeout_s: float) -> None:
+        """Connect to the node's control socket, waiting `timeout_s` if its backlog is full.
+
+        If the default home directory is not in use, this connects to the system-wide node instead.
+        Raises `NotPermitted` if the node belongs to another user, `NodeUnreachable` if the home is
+        unavailable, and `OSError` if the connection fails.
+        """
         self._home = home
-        self._socket: socket.socket | None = None
-        self._stream: _SocketStream | None = None
-        self._reader: BufferedReader | None = None
         self.received_fds: list[int] = []
         """Descriptors received with a response. The caller must close those that it removes."""
         self.reusable = True
@@ -131,18 +132,22 @@ class HttpConnection:
         self.idle_since: float | None = None
         """When the connection was returned to the pool, or None if it is new."""
 
-    def connect(self, timeout_s: float) -> None:
-        """Connect to the node's control socket, waiting `timeout_s` if its backlog is full.
+        self._socket = _create_socket()
+        self._stream = _SocketStream(self._socket, self.received_fds, home)
+        self._reader: io.BufferedReader = io.BufferedReader(self._stream)
+        try:
+            self._connect_to_node(timeout_s)
+        except BaseException:
+            self.close()
+            raise
 
-        If the default home directory is not in use, this connects to the system-wide node instead.
-        Raises `NotPermitted` if the node belongs to another user, `NodeUnreachable` if the home is
-        unavailable, and `OSError` if the connection fails.
-        """
+    def _connect_to_node(self, timeout_s: float) -> None:
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
+        self._socket.setblocking(False)
         try:
             self._connect(self._home.control_path, timeout_s)
             self._check_peer_uid()
         except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError):
-            self.close()
             self._home.check_available()  # The system-wide node is no substitute for it.
             if not self._home.is_default or self._home.is_locked():
                 raise
@@ -153,23 +158,17 @@ class HttpConnection:
             raise
 
     def _connect(self, path: Path, timeout_s: float) -> None:
-        with fork_lock:
-            sock = self._socket = _create_socket()
-            close_in_forked_children(sock)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
-        sock.setblocking(False)
+        # Linux lets a Unix socket try again after a failed connect(2).
         deadline = time.monotonic() + timeout_s
         with short_socket_path(path) as name:
             while True:
                 try:
-                    sock.connect(name)
+                    self._socket.connect(name)
                     break
                 except BlockingIOError:  # The listen backlog is full; see EAGAIN in unix(7).
                     if time.monotonic() >= deadline:
                         raise
                     time.sleep(0.01)
-        self._stream = _SocketStream(sock, self.received_fds, self._home)
-        self._reader = io.BufferedReader(self._stream)
 
     def _check_peer_uid(self) -> None:
         """Raise `NotPermitted` unless the connected node may be given this user's files.
@@ -177,7 +176,6 @@ class HttpConnection:
         Another user's node must be named explicitly, because `sudo -E` and `su -p` preserve the
         variables that locate the default home.
         """
-        assert self._socket is not None
         home, user = self._home, get_peer_uid(self._socket.getsockopt)
         if user in (0, self._uid):
             return
@@ -187,7 +185,6 @@ class HttpConnection:
             return
         else:
             hint = "use `home` to choose a directory that you own, or run the command as that user"
-        self.close()
         raise NotPermitted(
             f"cannot use the node in {home.path}: it runs as user {user},"
             f" but you are user {self._uid}",
@@ -196,7 +193,7 @@ class HttpConnection:
 
     def is_usable(self) -> bool:
         """Return whether this idle connection is still open and our uid has not changed."""
-        if self._socket is None or self.idle_since is None or self._uid != os.geteuid():
+        if self.idle_since is None or self._uid != os.geteuid():
             return False
         if time.monotonic() - self.idle_since > KEEPALIVE_TIMEOUT_S:
             return False
@@ -230,7 +227,6 @@ class HttpConnection:
 
         Raises `OSError`, `MalformedResponse`, `StaleConnection` or `TimedOut`.
         """
-        assert self._stream is not None
         self._stream.limit_waits(deadline)
         self.reusable = False
         lines = [f"{method} {target} HTTP/1.1", "Host: localhost"]
@@ -274,7 +270,6 @@ class HttpConnection:
 
         Returns False if the peer has stopped reading; its response may give the reason.
         """
-        assert self._stream is not None
         try:
             for part in parts:
                 if isinstance(part, PipeChunk):
@@ -289,14 +284,11 @@ class HttpConnection:
 
     def _may_keep_sending(self) -> bool:
         """Return whether the connection is open and time is left. This consumes no response."""
-        assert self._socket is not None
-        assert self._stream is not None
         poller = select.poll()
         poller.register(self._socket, 0)  # poll(2) always reports POLLHUP.
         return not poller.poll(0) and self._stream.deadline.remaining_s > 0
 
     def _is_at_eof(self) -> bool:
-        assert self._reader is not None
         try:
             return not self._reader.peek(1)
         except ConnectionResetError:
@@ -307,8 +299,6 @@ class HttpConnection:
 
         With `expect_continue`, status 100 is returned instead of skipped.
         """
-        assert self._reader is not None
-        assert self._stream is not None
         while True:
             response = HttpResponse(self._reader)
             _hung_homes.discard(self._home.path)
@@ -323,25 +313,24 @@ class HttpConnection:
 
     def shut_down(self) -> None:
         """Shut down the socket, which wakes up the threads that are blocked on it."""
-        if self._socket is not None:
-            try:
-                self._socket.shutdown(socket.SHUT_RDWR)
-            except OSError:  # It is already closed, for example in a forked child.
-                pass
+        with suppress(OSError):  # It is already closed, for example in a forked child.
+            self._socket.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
         """Close the connection, even if a child process has a copy of the socket. Idempotent."""
         self.shut_down()
         while self.received_fds:
             os.close(self.received_fds.pop())
-        for resource in (self._reader, self._socket):
-            if resource is not None:
-                resource.close()
+        self._reader.close()
+        self._socket.close()
 
 
 def _create_socket() -> socket.socket:
     try:
-        return socket.socket(socket.AF_UNIX)
+        with fork_lock:
+            sock = socket.socket(socket.AF_UNIX)
+            close_in_forked_children(sock)
+            return sock
     except OSError as error:  # Unlike a failure to connect, this says nothing about the node.
         raise Busy(
             f"cannot connect to the node: {error.strerror}",
@@ -455,16 +444,15 @@ def _is_node_hung(home: Home) -> bool:
     _checked_at[home.path] = now
     deadline = ResponseDeadline(Deadline(HEALTH_CHECK_INTERVAL_S))
     method, target = HealthRequest.route.split()
-    with closing(HttpConnection(home)) as connection:
-        try:
-            connection.connect(HEALTH_CHECK_INTERVAL_S)
+    try:
+        with closing(HttpConnection(home, HEALTH_CHECK_INTERVAL_S)) as connection:
             connection.send_request(method, target, None, {}, deadline)
-        except TimedOut:
-            return not deadline.was_queued
-        except OSError as error:
-            raise_if_callers(error)
-        except (MalformedResponse, StaleConnection, GossipcacheError):
-            pass  # If the node has gone, the request that waits for it fails by itself.
+    except TimedOut:
+        return not deadline.was_queued
+    except OSError as error:
+        raise_if_callers(error)
+    except (MalformedResponse, StaleConnection, GossipcacheError):
+        pass  # If the node has gone, the request that waits for it fails by itself.
     return False
 
 
@@ -474,7 +462,7 @@ class HttpResponse:
     Reading may raise `OSError` or `MalformedResponse`.
     """
 
-    def __init__(self, reader: BufferedReader) -> None:
+    def __init__(self, reader: io.BufferedReader) -> None:
         self._reader = reader
         words = _read_crlf_line(reader).split(b" ", 2)
         if len(words) < 2 or words[0] != b"HTTP/1.1" or not words[1].isdigit():
@@ -589,14 +577,14 @@ def _close_all(connections: list[HttpConnection]) -> None:
         connections.pop().close()
 
 
-def _read_crlf_line(reader: BufferedReader) -> bytes:
+def _read_crlf_line(reader: io.BufferedReader) -> bytes:
     line = reader.readline(MAX_HEAD_LINE_BYTES)
     if not line.endswith(b"\r\n"):
         raise MalformedResponse("truncated response")
     return line[:-2]
 
 
-def _read_headers(reader: BufferedReader) -> dict[bytes, bytes]:
+def _read_headers(reader: io.BufferedReader) -> dict[bytes, bytes]:
     headers: dict[bytes, bytes] = {}
     for _ in range(MAX_HEADERS):
         line = _read_crlf_line(reader)

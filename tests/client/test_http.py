@@ -196,8 +196,7 @@ def test_read_line_spans_chunk_boundaries(tmp_path: Path) -> None:
     body = b'{"result":\n'
     chunks = b"".join(b"1\r\n%c\r\n" % byte for byte in body) + b"4;x=y\r\n1}\nz\r\n0\r\n\r\n"
     with scripted_server(home, (head + chunks,)):
-        connection = HttpConnection(home)
-        connection.connect(10)
+        connection = HttpConnection(home, 10)
         response = connection.send_request("GET", "/", None, {}, ResponseDeadline(Deadline(10)))
         assert [response.read_line() for _ in range(4)] == [body, b"1}\n", b"z", b""]
         assert response.is_complete
@@ -269,8 +268,7 @@ def test_aborted_client_rejects_further_calls(tmp_path: Path) -> None:
 def test_truncated_status_line_is_malformed(tmp_path: Path) -> None:
     home = Home(tmp_path / "home")
     with scripted_server(home, (b"HTTP/1.1 200",)):
-        connection = HttpConnection(home)
-        connection.connect(10)
+        connection = HttpConnection(home, 10)
         with pytest.raises(MalformedResponse):
             connection.send_request("GET", "/", None, {}, ResponseDeadline(Deadline(10)))
         connection.close()
