@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import errno
 import hashlib
-import os
 import random
 import socket
 import ssl
@@ -67,6 +66,7 @@ from gossipcache.protocol.messages.enrollment import (
 from gossipcache.protocol.messages.rpc import HandshakeRefusal
 from gossipcache.protocol.policy import MAX_POLICY_BYTES
 from gossipcache.protocol.signing import Identity
+from gossipcache.system.paths import make_os_error
 
 REQUEST_TIMEOUT_S = 5.0
 BUSY_RETRY_TIMEOUT_S = 60.0
@@ -349,7 +349,7 @@ def _receive_exactly(stream: ssl.SSLSocket, size: int, deadline: float) -> bytes
     while len(data) < size:
         remaining_s = deadline - time.monotonic()
         if remaining_s <= 0:
-            raise TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT))
+            raise make_os_error(errno.ETIMEDOUT)
         stream.settimeout(remaining_s)
         chunk = stream.recv(size - len(data))
         if not chunk:

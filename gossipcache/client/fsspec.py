@@ -44,7 +44,7 @@ from gossipcache.errors import (
 from gossipcache.model.ids import list_parent_names, normalize_cid
 from gossipcache.model.results import ClusterEntry, ImportResult, StatResult
 from gossipcache.requests import ResolveRequest, TaskQuery
-from gossipcache.system.paths import is_dir
+from gossipcache.system.paths import is_dir, make_os_error
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -472,7 +472,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         """Return the paths that `rm` deletes for a glob pattern."""
         matches = self.glob(pattern, maxdepth=maxdepth, detail=True)
         if not matches:
-            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), pattern)
+            raise make_os_error(errno.ENOENT, pattern)
         if is_whole:
             return [path for path in matches if self._parent(path) not in matches]
         expanded = self.expand_path(pattern, recursive, maxdepth)
@@ -499,7 +499,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         within_depth = [task for task in tasks if task.name.count("/") <= depth]
         files = [task for task in within_depth if task.kind != "tree"]
         if not files and not recursive:
-            raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), path)
+            raise make_os_error(errno.EISDIR, path)
         return files
 
     def expand_path(
@@ -564,7 +564,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
             is_exclusive = mode == "xb"
             # This only fails early. The node checks again, atomically, when the file is closed.
             if is_exclusive and self.exists(path):
-                raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
+                raise make_os_error(errno.EEXIST, path)
             return self._cache._open_writer(
                 name,
                 tag,
@@ -587,13 +587,13 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         """Call `_stat`, and reject a directory, which the node would send as tar."""
         task = self._stat(name, tag)
         if task.kind == "tree":
-            raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), name)
+            raise make_os_error(errno.EISDIR, name)
         return task
 
     def _stat(self, name: str, tag: str) -> StatResult:
         """Describe an entry or a path inside one, or raise `FileNotFoundError`."""
         if not name:
-            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
+            raise make_os_error(errno.ENOENT, name)
         with _translate_errors(_join_tag(name, tag)):
             return self._cache.stat(name, tag)
 

@@ -13,7 +13,7 @@ from gossipcache.errors import (
     IntegrityError,
     NotPermitted,
 )
-from gossipcache.system.paths import is_dir
+from gossipcache.system.paths import is_dir, make_os_error
 
 KEY_SEED_BYTES = 32
 OWN_HOME_HINT = "use `home` to choose a directory that you own, or run the command as its owner"
@@ -63,7 +63,7 @@ def make_private_directories(path: Path) -> None:
         os.mkdir(path, 0o700)
         os.chmod(path, 0o700)
     if not is_dir(path):
-        raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), str(path))
+        raise make_os_error(errno.ENOTDIR, str(path))
 
 
 def open_private_file(path: Path, flags: int) -> int:

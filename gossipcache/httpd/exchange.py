@@ -20,6 +20,7 @@ from gossipcache.errors import GossipcacheError, UsageError
 from gossipcache.httpd.connection import Headers, ServerConnection, build_response_head, close_fds
 from gossipcache.model.warnings import WARNING_HEADER
 from gossipcache.system.filesystem import ROOT_UID, Buffer
+from gossipcache.system.paths import make_os_error
 from gossipcache.system.work_queue import Job
 
 MAX_REQUEST_TARGET_BYTES = 16 * 1024
@@ -142,7 +143,7 @@ class Exchange:
     def raise_if_fds_lost(self) -> None:
         """Raise `OSError` if the client has sent descriptors for which we had no room."""
         if self._has_lost_fds:
-            raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+            raise make_os_error(errno.EMFILE)
 
     async def close_fds(self) -> None:
         """Close any received file descriptors that the handler did not take."""

@@ -47,3 +47,8 @@ def read_if_present(path: Path) -> bytes:
     except OSError as error:
         error.filename = str(path)  # A failed read(2) has none.
         raise
+
+
+def make_os_error(code: int, filename: str | None = None) -> OSError:
+    """Return what a system call raises for an errno, such as `FileNotFoundError` for ENOENT."""
+    return OSError(code, os.strerror(code), filename)

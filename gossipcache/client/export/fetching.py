@@ -27,6 +27,7 @@ from gossipcache.requests import (
     ExportRequest,
     FetchRequest,
 )
+from gossipcache.system.paths import make_os_error
 
 if TYPE_CHECKING:
     from gossipcache.system.disk import OsFile
@@ -85,7 +86,7 @@ def _adopt_stored_copy(
 
     files = [stack.enter_context(closing(OsFile(fd, output))) for fd in fds]
     if len(files) != 1 + len(result.segments):  # The kernel drops those that exceed RLIMIT_NOFILE.
-        raise OSError(errno.EMFILE, os.strerror(errno.EMFILE), str(output))
+        raise make_os_error(errno.EMFILE, str(output))
     base, *segments = files
     file: DiskFile = base
     if segments:
