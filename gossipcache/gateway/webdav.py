@@ -17,10 +17,10 @@ from msgspec.structs import replace
 from gossipcache.errors import EntryNotFound, NotFound, NotPermitted, UsageError
 from gossipcache.gateway.context import FrontendContext
 from gossipcache.gateway.frontend import Frontend
-from gossipcache.gateway.objects import CACHE_TTL_S, check_public_name, format_etag
+from gossipcache.gateway.objects import CACHE_TTL_S, SANDBOX_HEADER, check_public_name, format_etag
 from gossipcache.gateway.paths import PathInfo, PathResolver, build_metadata, matches_etag
-from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import Exchange
+from gossipcache.httpd.ranges import send_content
 from gossipcache.model.ids import is_digest_cid, normalize_cid
 from gossipcache.requests import CopyRequest, DeleteRequest, ImportRequest, TaskQuery
 
@@ -71,13 +71,27 @@ class WebDavFrontend(Frontend):
 
     async def _handle_get(self, exchange: Exchange, path: str) -> None:
         try:
-            await self._paths.send(exchange, path, partial(_build_response_headers, exchange))
+            await self._send_file(exchange, path)
         except NotFound:
             # Misses are frequent in a build cache, and a listing involves every scheduler.
             is_miss = _is_disposable(path) or exchange.response_started
             if is_miss or not await self._paths.has_entries(f"{path}/"):
                 raise
             await exchange.respond(301, b"", [("location", _build_href(f"{path}/"))])
+
+    async def _send_file(self, exchange: Exchange, path: str) -> None:
+        request = exchange.request
+        async with self._paths.open_for_request(request, path) as (info, reader):
+            if matches_etag(request.headers.get("if-none-match"), info.etag):
+                await exchange.respond(304, b"", [("etag", info.etag)])
+                return
+            headers = [
+                SANDBOX_HEADER,
+                ("content-type", info.content_type),
+                ("last-modified", info.last_modified),
+            ]
+            open_range = None if reader is None else partial(self.objects.stream, reader)
+            await send_content(exchange, info.size, info.etag, headers, open_range)
 
     async def _handle_get_directory(self, exchange: Exchange, path: str) -> None:
         if exchange.request.has_trailing_slash:
@@ -165,12 +179,6 @@ class WebDavFrontend(Frontend):
         rows = "".join(map(_format_propfind_entry, entries))
         text = '<?xml version="1.0" encoding="utf-8"?><D:multistatus xmlns:D="DAV:">'
         await exchange.respond(207, f"{text}{rows}</D:multistatus>".encode(), [XML_HEADER])
-
-
-def _build_response_headers(exchange: Exchange, info: PathInfo) -> Headers | None:
-    if matches_etag(exchange.request.headers.get("if-none-match"), info.etag):
-        return None
-    return [("content-type", info.content_type), ("last-modified", info.last_modified)]
 
 
 def _format_propfind_entry(entry: PathInfo) -> str:
