@@ -42,62 +42,12 @@ _NOT_A_HOST_NAME_PATTERN = re.compile(r"\.[.-]|-\.|^([0-9]+\.){3}[0-9]+$")
 
 
 @dataclass
-class BucketStore:
-    """The markers of buckets."""
-
-    objects: ObjectStore
-    paths: PathResolver
-
-    async def create(self, bucket: str) -> None:
-        """Create a bucket unless it has a marker."""
-        if not await self._has_marker(bucket):
-            await self._put_marker(bucket)
-
-    async def delete(self, request: S3Request) -> None:
-        """Delete an empty bucket and its multipart uploads."""
-        bucket = request.bucket
-        if await self.paths.has_entries(f"{bucket}/"):
-            raise S3Error(409, "BucketNotEmpty", f"bucket {bucket} is not empty")
-        marker = TaskQuery(_build_marker_cid(bucket))
-        if not await self.objects.delete(DeleteRequest(marker)) and not _is_confined_to(bucket):
-            raise _make_no_such_bucket_error(request)
-        await delete_uploads(self.objects, f"{bucket}/")
-
-    async def check_exists(self, request: S3Request) -> None:
-        """Raise `S3Error` unless the bucket has a marker or an object."""
-        bucket = request.bucket
-        if not await self._has_marker(bucket) and not await self.paths.has_entries(f"{bucket}/"):
-            raise _make_no_such_bucket_error(request)
-
-    async def retain(self, bucket: str) -> None:
-        """Make a bucket outlive its last object. Call this before deleting objects.
-
-        `aws s3 rb --force` deletes all objects, and then expects that it can delete the bucket.
-        """
-        if await self._has_marker(bucket):
-            return
-        if await self.paths.has_entries(f"{bucket}/"):
-            # A node whose store is full must still be able to delete objects. So must one
-            # that may write only a part of the bucket.
-            with suppress(NoSpace, NotPermitted):
-                await self._put_marker(bucket)
-
-    async def _has_marker(self, bucket: str) -> bool:
-        marker = TaskQuery(_build_marker_cid(bucket))
-        return _is_confined_to(bucket) or await self.objects.find(marker) is not None
-
-    async def _put_marker(self, bucket: str) -> None:
-        # All markers are equal, so this needs no condition, which would need a quorum.
-        await self.objects.put(ImportRequest(None, _build_marker_cid(bucket)), b"")
-
-
-@dataclass
 class BucketHandlers:
     """The handlers of the operations on buckets."""
 
     objects: ObjectStore
     paths: PathResolver
-    buckets: BucketStore
+
     bodies: BodyReader
     mirrored: Collection[str]
     """The names of the mirrored buckets."""
@@ -109,19 +59,27 @@ class BucketHandlers:
                 400, "InvalidBucketName", f"invalid bucket name: {request.bucket!r}", hint
             )
         await self.bodies.read_body(request)
-        await self.buckets.create(request.bucket)
+        if not await self._has_marker(request.bucket):
+            await self._put_marker(request.bucket)
         await request.exchange.respond(200, b"", [("location", f"/{request.bucket}")])
 
     async def delete_bucket(self, request: S3Request) -> None:
-        await self.buckets.delete(request)
+        """Delete an empty bucket and its multipart uploads."""
+        bucket = request.bucket
+        if await self.paths.has_entries(f"{bucket}/"):
+            raise S3Error(409, "BucketNotEmpty", f"bucket {bucket} is not empty")
+        marker = TaskQuery(_build_marker_cid(bucket))
+        if not await self.objects.delete(DeleteRequest(marker)) and not _is_confined_to(bucket):
+            raise _make_no_such_bucket_error(request)
+        await delete_uploads(self.objects, f"{bucket}/")
         await request.exchange.respond(204)
 
     async def head_bucket(self, request: S3Request) -> None:
-        await self.buckets.check_exists(request)
+        await self._check_exists(request)
         await request.exchange.respond(200)
 
     async def get_location(self, request: S3Request) -> None:
-        await self.buckets.check_exists(request)
+        await self._check_exists(request)
         await send_document(request.exchange, "LocationConstraint")
 
     async def get_versioning(self, request: S3Request) -> None:
@@ -183,7 +141,7 @@ class BucketHandlers:
             limit,
         )
         if not entries:
-            await self.buckets.check_exists(request)
+            await self._check_exists(request)
         last = entries[-1].path.removeprefix(base) if is_truncated else None
         fields = format_fields(
             Name=request.bucket,
@@ -205,6 +163,33 @@ class BucketHandlers:
         owner = OWNER_XML if is_v1 or query.get("fetch-owner") == "true" else ""
         rows = [format_entry(encode(one.path.removeprefix(base)), one, owner) for one in entries]
         await send_document(request.exchange, "ListBucketResult", fields, *rows)
+
+    async def _check_exists(self, request: S3Request) -> None:
+        """Raise `S3Error` unless the bucket has a marker or an object."""
+        bucket = request.bucket
+        if not await self._has_marker(bucket) and not await self.paths.has_entries(f"{bucket}/"):
+            raise _make_no_such_bucket_error(request)
+
+    async def retain(self, bucket: str) -> None:
+        """Make a bucket outlive its last object. Call this before deleting objects.
+
+        `aws s3 rb --force` deletes all objects, and then expects that it can delete the bucket.
+        """
+        if await self._has_marker(bucket):
+            return
+        if await self.paths.has_entries(f"{bucket}/"):
+            # A node whose store is full must still be able to delete objects. So must one
+            # that may write only a part of the bucket.
+            with suppress(NoSpace, NotPermitted):
+                await self._put_marker(bucket)
+
+    async def _has_marker(self, bucket: str) -> bool:
+        marker = TaskQuery(_build_marker_cid(bucket))
+        return _is_confined_to(bucket) or await self.objects.find(marker) is not None
+
+    async def _put_marker(self, bucket: str) -> None:
+        # All markers are equal, so this needs no condition, which would need a quorum.
+        await self.objects.put(ImportRequest(None, _build_marker_cid(bucket)), b"")
 
 
 def _build_marker_cid(bucket: str) -> str:

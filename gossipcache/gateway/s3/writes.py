@@ -14,7 +14,7 @@ from gossipcache.errors import EntryNotFound, GossipcacheError, PreconditionFail
 from gossipcache.gateway.objects import ObjectStore
 from gossipcache.gateway.paths import PathInfo, PathResolver
 from gossipcache.gateway.s3.bodies import BodyReader
-from gossipcache.gateway.s3.buckets import BucketStore
+from gossipcache.gateway.s3.buckets import BucketHandlers
 from gossipcache.gateway.s3.checksums import Checksum, ChecksumVerifier
 from gossipcache.gateway.s3.documents import format_element, format_fields, format_timestamp
 from gossipcache.gateway.s3.listings import MAX_KEYS_PER_REQUEST
@@ -42,7 +42,7 @@ class WriteHandlers:
     clock: ClusterClock
     objects: ObjectStore
     paths: PathResolver
-    buckets: BucketStore
+    buckets: BucketHandlers
     bodies: BodyReader
 
     async def put_object(self, request: S3Request) -> None:
