@@ -24,7 +24,7 @@ from gossipcache.gateway.huggingface.commits import (
     is_commit_id,
     validate_repo_path,
 )
-from gossipcache.gateway.mirror.origin import OriginClient, RequestBlocked, StaticAuth
+from gossipcache.gateway.mirror.origin import OriginAuth, OriginClient, RequestBlocked
 from gossipcache.httpd.exchange import parse_uint
 from gossipcache.model.ids import is_hex_digest
 
@@ -51,7 +51,7 @@ class _TreeEntry(msgspec.Struct):
     lfs: _LfsInfo | None = None
 
 
-class _HubAuth(StaticAuth):
+class _HubAuth(OriginAuth):
     """A Hub token, or none. One that has expired must not keep us from public repositories."""
 
     def __init__(self, token: str) -> None:

@@ -48,11 +48,14 @@ class RequestBlocked(NodeUnreachable):
 
 
 class OriginAuth:
-    """A way to authenticate to an origin. This base class is anonymous."""
+    """A value for the Authorization header. An empty one is not sent."""
+
+    def __init__(self, authorization: str = "") -> None:
+        self.authorization = authorization
 
     async def build_headers(self, request: httpx2.Request) -> Mapping[str, str]:
         """Return the headers that authenticate `request`."""
-        return {}
+        return {"authorization": self.authorization} if self.authorization else {}
 
     async def accept_challenge(self, response: httpx2.Response) -> bool:
         """Handle a 401 response, and return whether to send the request again."""
@@ -60,16 +63,6 @@ class OriginAuth:
 
 
 ANONYMOUS = OriginAuth()
-
-
-class StaticAuth(OriginAuth):
-    """A fixed value for the Authorization header. An empty one is not sent."""
-
-    def __init__(self, authorization: str) -> None:
-        self.authorization = authorization
-
-    async def build_headers(self, request: httpx2.Request) -> Mapping[str, str]:
-        return {"authorization": self.authorization} if self.authorization else {}
 
 
 class OriginClient(ABC):

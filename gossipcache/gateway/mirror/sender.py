@@ -124,6 +124,7 @@ class _RangeCopier:
     ) -> None:
         self._sender = sender
         self._fetcher = sender.fetcher
+        self._metrics = sender.metrics
         self._context = sender.context
         self._file = file
         self._start, self._offset, self._stop = start, start, stop
@@ -236,6 +237,7 @@ class _RangeCopier:
                 # A client expects that what it has downloaded is cached.
                 with trio.move_on_after(MAX_RESPONSE_DELAY_S):
                     await self._fetch.done.wait()
-            self._sender.metrics.count_download(is_miss=self._is_miss)
-        self._sender.metrics.count_sent_bytes(len(chunk), source)
+            downloads = self._metrics.misses if self._is_miss else self._metrics.hits
+            downloads.inc()
+        self._metrics.sent_bytes[source].inc(len(chunk))
         await self._write(chunk)

@@ -27,7 +27,7 @@ from gossipcache.errors import (
 )
 from gossipcache.gateway.context import FrontendContext
 from gossipcache.gateway.mirror.files import MirroredFile, OriginChecksum
-from gossipcache.gateway.mirror.origin import OriginClient, RequestBlocked, StaticAuth
+from gossipcache.gateway.mirror.origin import OriginAuth, OriginClient, RequestBlocked
 from gossipcache.gateway.mirror.responses import ResponseCache
 from gossipcache.gateway.mirror.sender import FileSender
 from gossipcache.gateway.objects import DEFAULT_CONTENT_TYPE
@@ -202,11 +202,11 @@ class RegistryMirror(OriginClient):
         return self._auths.setdefault(name, _RegistryAuth(self, name))
 
 
-class _RegistryAuth(StaticAuth):
+class _RegistryAuth(OriginAuth):
     """The permission to pull from one repository, which is renewed when the registry rejects it."""
 
     def __init__(self, registry: RegistryMirror, name: str) -> None:
-        super().__init__("")
+        super().__init__()
         self._registry = registry
         self._scope = f"repository:{name}:pull"
 
@@ -221,7 +221,7 @@ class _RegistryAuth(StaticAuth):
         elif scheme.lower() == "bearer" and realm:
             query = {"service": params.get("service", ""), "scope": self._scope}
             url = f"{realm}{'&' if '?' in realm else '?'}{urlencode(query)}"
-            data, _ = await registry.read(url, StaticAuth(login))
+            data, _ = await registry.read(url, OriginAuth(login))
             granted = registry.decode_json(data, _TokenResponse)
             token = granted.token or granted.access_token
             if not re.fullmatch("[!-~]+", token):

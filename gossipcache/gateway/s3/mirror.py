@@ -227,6 +227,7 @@ class _AwsAuth(OriginAuth):
     def __init__(self, address: str) -> None:
         import botocore.session  # Optional, and slow to import.
 
+        super().__init__()
         self._address = address
         self._session = botocore.session.Session({"region": _REGION_SOURCES})
         self._limiter = trio.CapacityLimiter(1)
