@@ -37,9 +37,8 @@ from gossipcache.gateway.s3.metadata import select_stored_headers
 from gossipcache.gateway.s3.operations import S3Error, make_not_implemented_error
 from gossipcache.gateway.s3.reads import (
     build_object_headers,
-    evaluate_read_conditions,
+    respond_if_not_modified,
     select_content,
-    send_not_modified,
 )
 from gossipcache.gateway.s3.request import S3Request
 from gossipcache.gateway.s3.responses import XML_HEADER, send_document
@@ -146,8 +145,7 @@ class BucketMirror(OriginClient):
         info = PathInfo(
             request.path, version.modified_at, version.size, version.etag, version.metadata
         )
-        if not evaluate_read_conditions(request.headers, info):
-            await send_not_modified(request, info)
+        if await respond_if_not_modified(request, info):
             return
         select_content(request, info)  # Rejects an unsatisfiable range as S3 does.
         checksum = None

@@ -41,8 +41,7 @@ class ReadHandlers:
         """Handle GetObject and HeadObject."""
         exchange = request.exchange
         async with self.paths.open_for_request(exchange.request, request.path) as (info, reader):
-            if not evaluate_read_conditions(request.headers, info):
-                await send_not_modified(request, info)
+            if await respond_if_not_modified(request, info):
                 return
             byte_range, content_headers = select_content(request, info)
             headers = [SANDBOX_HEADER, *build_object_headers(request.query, info), *content_headers]
@@ -58,8 +57,7 @@ class ReadHandlers:
         if wanted == [""]:
             raise UsageError("the request names no attributes", "set x-amz-object-attributes")
         info = await self.paths.stat(request.path)
-        if not evaluate_read_conditions(request.headers, info):
-            await send_not_modified(request, info)
+        if await respond_if_not_modified(request, info):
             return
         checksum = find_object_checksum(info)
         elements = {
@@ -109,10 +107,14 @@ def format_checksum(checksum: Checksum | None) -> str:
     return format_fields(**checksum.fields, ChecksumType=checksum.type) if checksum else ""
 
 
-async def send_not_modified(request: S3Request, info: PathInfo) -> None:
+async def respond_if_not_modified(request: S3Request, info: PathInfo) -> bool:
+    """Send 304 and return True if the client's copy is up to date. Raises `PreconditionFailed`."""
+    if evaluate_read_conditions(request.headers, info):
+        return False
     headers = build_object_headers(request.query, info)
     repeated = [header for header in headers if header[0] in _NOT_MODIFIED_HEADERS]
     await request.exchange.respond(304, b"", [("etag", info.etag), *repeated])
+    return True
 
 
 def select_content(request: S3Request, info: PathInfo) -> tuple[tuple[int, int] | None, Headers]:
