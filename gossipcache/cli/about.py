@@ -23,4 +23,4 @@ def help_command(ctx: click.Context, command: tuple[str, ...]) -> None:
 def version_command(options: GlobalOptions) -> None:
     """Show the release and the build."""
     result = {"version": __version__, "build": compute_build_id()}
-    options.print_result(result, lambda: [format_build()])
+    options.print_result(result, [format_build()])

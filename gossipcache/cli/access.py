@@ -92,7 +92,7 @@ def invite_command(
         join_line = shlex.join(("gossipcache", "join", target))
     else:
         join_line = f"gossipcache join {invite.code}"
-    options.print_result(invite, lambda: [join_line], join=join_line)
+    options.print_result(invite, [join_line], join=join_line)
     if not options.is_json:
         # This goes to stderr, so that stdout can be piped into `gossipcache join -`.
         rights = _describe_rights(is_trusted, write)
@@ -142,7 +142,7 @@ def revoke_command(options: GlobalOptions, name: str, with_nodes: bool, yes: boo
     ):
         raise Interrupted("revocation cancelled", "pass --yes to skip the prompt")
     result = client.send(RevokeRequest(name, with_nodes))
-    options.print_result(result, lambda: [f"revoked {name}"])
+    options.print_result(result, [f"revoked {name}"])
     for node in members:
         is_open = node.invite not in result.closed_invites
         if is_open and selector_matches_node(name, node.id, node.name):
@@ -233,7 +233,7 @@ def recover_command(options: GlobalOptions, /, file: str, yes: bool, **flags: An
     if not yes and sys.stdin.isatty():
         request = _confirm_recovery(client, request, grants, revoked)
     result = client.send(request)
-    options.print_result(result, lambda: _format_recovery(result, keep_grants=request.keep_grants))
+    options.print_result(result, _format_recovery(result, keep_grants=request.keep_grants))
     for names, reason in (
         (_format_names(result.offline), "offline"),
         ("" if request.readmit_revoked else revoked, "revoked"),

@@ -92,7 +92,7 @@ def doctor_command(options: GlobalOptions, cid: str | None, tag: str) -> int:
     ]
     ok = all(finding.ok for finding in findings)
     value = {"ok": ok, "checks": [asdict(finding) for finding in findings]}
-    options.print_result(value, lambda: format_report(findings))
+    options.print_result(value, format_report(findings))
     return 0 if ok else 1
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 import click
@@ -32,10 +33,10 @@ def history_command(options: GlobalOptions, /, **fields: Any) -> None:
     read. Use 'export --version previous' to download the previous one, or 'rollback' to restore it.
     """
     result = options.connect().send(HistoryRequest(**fields))
-    options.print_result(result, lambda: _format_history(result))
+    options.print_result(result, _format_history(result))
 
 
-def _format_history(history: HistoryResult) -> list[str]:
+def _format_history(history: HistoryResult) -> Iterator[str]:
     availability = "restorable" if history.is_restorable else "no online machine has it"
     states = {history.current: "current", history.previous: f"previous ({availability})"}
     rows = []

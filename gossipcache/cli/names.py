@@ -79,4 +79,4 @@ def _copy(options: GlobalOptions, source: str, tag: str, **fields: Any) -> None:
 def _print_result(options: GlobalOptions, result: ImportResult, summary: str) -> None:
     for warning in result.warnings:
         options.warn(warning)
-    options.print_result(result, lambda: [f"{summary}: {format_size(result.size)}"])
+    options.print_result(result, [f"{summary}: {format_size(result.size)}"])

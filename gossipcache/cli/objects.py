@@ -10,7 +10,7 @@ import stat
 import sys
 import termios
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import PurePath
 from typing import Any
@@ -161,7 +161,7 @@ def stat_command(options: GlobalOptions, /, task: TaskQuery, **fields: Any) -> N
         )
     for warning in info.warnings:
         options.warn(warning)
-    options.print_result(info, lambda: _format_stat_result(info))
+    options.print_result(info, _format_stat_result(info))
 
 
 @click.command(
@@ -237,20 +237,16 @@ def print_export_result(
     for warning in result.warnings:
         options.warn(warning)
     print_beside_content(
-        options, target, result, lambda: format_export_result(result, dry_run=dry_run), **more
+        options, target, result, format_export_result(result, dry_run=dry_run), **more
     )
 
 
 def print_beside_content(
-    options: GlobalOptions,
-    target: str,
-    result: object,
-    render: Callable[[], Iterable[str]],
-    **more: object,
+    options: GlobalOptions, target: str, result: object, lines: Iterable[str], **more: object
 ) -> None:
     """Call `print_result`, unless the content was written to stdout. JSON then goes to stderr."""
     if not is_stdout(target):
-        options.print_result(result, render, **more)
+        options.print_result(result, lines, **more)
     elif options.is_json:
         print_stderr(format_json(result, **more))
 
@@ -316,7 +312,7 @@ def _delete_task(options: GlobalOptions, request: DeleteRequest, should_prompt: 
     summary = f"deleted the local copy of {name}" if request.local else f"deleted {name}"
     if result.unpinned:
         summary += ", and unpinned it"
-    options.print_result(result, lambda: [summary])
+    options.print_result(result, [summary])
     # A provisional deletion has its warning. No other node may drop its copy yet.
     if not result.record_copies:
         return
@@ -345,7 +341,7 @@ def _delete_prefix(
     verb = "would delete" if dry_run else "deleted"
     lines = [f"{verb} {format_task_name(task)}" for task in result.deleted]
     lines += [f"kept {format_task_name(task)}" for task in result.kept]
-    options.print_result(result, lambda: lines)
+    options.print_result(result, lines)
     if error is not None:
         raise error
     if result.pending:
@@ -502,7 +498,7 @@ def _print_import_result(
         lines = [result.name] if is_named_by_digest else []
     else:
         lines = [_format_import_result(result, source if is_named_by_digest else None)]
-    options.print_result(result, lambda: lines, **more)
+    options.print_result(result, lines, **more)
 
 
 def print_import_warnings(

@@ -107,7 +107,7 @@ def once_command(
         return
     options.warn(result)
     fields = {"created": False, "private": True, "path": path, "warnings": [result]}
-    print_beside_content(options, target, fields, lambda: [f"saved a private result to {path}"])
+    print_beside_content(options, target, fields, [f"saved a private result to {path}"])
 
 
 def _run_command(command: tuple[str, ...], output: Path) -> None:

@@ -43,7 +43,7 @@ def push_command(options: GlobalOptions, /, **fields: Any) -> None:
         result = options.connect().send(request, bar)
     for warning in result.warnings:
         options.warn(warning)
-    options.print_result(result, lambda: map(_format_copy_state, result.copies))
+    options.print_result(result, map(_format_copy_state, result.copies))
     missing = [copy for copy in result.copies if copy.state == "missing"]
     if missing:
         raise PartialFailure(
@@ -75,16 +75,14 @@ def pin_command(
             raise click.UsageError("--list does not take a name")
         pins = options.connect().send(PinsRequest())
         header = ("NAME", "TAG", "STATE", "SIZE", "DIGEST")
-        options.print_result(
-            {"entries": pins}, lambda: format_table(header, map(_format_pin_row, pins))
-        )
+        options.print_result({"entries": pins}, format_table(header, map(_format_pin_row, pins)))
         return
     if task is None:
         raise click.UsageError("missing argument 'NAME'")
     client = options.connect()
     with options.create_progress_bar("pin") as bar:
         result = client.send(PinRequest(task, no_wait), bar)
-    options.print_result(result, lambda: [f"pinned {format_task_name(result)}"], pinned=True)
+    options.print_result(result, [f"pinned {format_task_name(result)}"], pinned=True)
     if not result.digest and result.state != "complete":
         warn_if_task_missing(options, client, task)
 
@@ -98,7 +96,7 @@ def unpin_command(options: GlobalOptions, task: TaskQuery) -> None:
     The local copy stays in the cache until it is evicted.
     """
     result = options.connect().send(UnpinRequest(task))
-    options.print_result(result, lambda: [f"unpinned {format_task_name(result)}"], pinned=False)
+    options.print_result(result, [f"unpinned {format_task_name(result)}"], pinned=False)
 
 
 def _format_pin_row(task: PinnedEntry) -> tuple[object, ...]:

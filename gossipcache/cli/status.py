@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from collections.abc import Iterator
 from datetime import timedelta
 from typing import NamedTuple
 
@@ -54,7 +55,7 @@ def status_command(options: GlobalOptions, verbose: bool) -> None:
         local = _describe_local_state(options, client)
         lines += ["", *_format_details(status.node, local)]
         node.update(local._asdict(), problems=status.problems)
-    options.print_result(status, lambda: lines, node=node)
+    options.print_result(status, lines, node=node)
     options.warn_about_problems(status.problems)
 
 
@@ -102,7 +103,7 @@ def _format_status(status: StatusResult, home: str | None) -> list[str]:
     return lines
 
 
-def _format_machines(status: StatusResult, home: str | None) -> list[str]:
+def _format_machines(status: StatusResult, home: str | None) -> Iterator[str]:
     def describe(member: MemberInfo) -> str:
         is_local = member.id == status.node.id
         if is_local and not member.disk_fault:
@@ -113,11 +114,10 @@ def _format_machines(status: StatusResult, home: str | None) -> list[str]:
     members = sorted(status.members, key=lambda member: (describe(member) == "online", member.name))
     shown = members[:MAX_MACHINES]
     rows = [(member.name, format_address(member.address), describe(member)) for member in shown]
-    lines = format_table(("MACHINE", "ADDRESS", "STATE"), sorted(rows))
+    yield from format_table(("MACHINE", "ADDRESS", "STATE"), sorted(rows))
     if len(members) > len(shown):
         hint = adapt_to_shell("run 'gossipcache members'", home)
-        lines.append(f"and {len(members) - len(shown)} more; {hint}")
-    return lines
+        yield f"and {len(members) - len(shown)} more; {hint}"
 
 
 def _format_details(node: NodeStatus, local: _LocalState) -> list[str]:

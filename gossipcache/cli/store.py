@@ -81,13 +81,13 @@ def _print_usage(options: GlobalOptions, client: ControlClient, prefix: str) -> 
     total = ("total", "", format_size(sum(row.disk_bytes for row in usage.rows)), "", "", "")
     rows = [*map(_format_usage_row, usage.rows), total]
     entries = client.send(LocalListRequest(prefix)) if options.is_json else ()
-    options.print_result(usage, lambda: format_table(header, rows), entries=entries)
+    options.print_result(usage, format_table(header, rows), entries=entries)
 
 
 def _print_files(options: GlobalOptions, client: ControlClient, task: TaskQuery) -> None:
     files = client.send(FilesRequest(task))
     rows = [(file.path, format_size(file.size)) for file in files]
-    options.print_result({"files": files}, lambda: format_table(("PATH", "SIZE"), rows))
+    options.print_result({"files": files}, format_table(("PATH", "SIZE"), rows))
     if not rows:
         options.notify(f"{task.cid!r} is a single file or an empty directory")
 
@@ -99,7 +99,7 @@ def _print_cluster_listing(options: GlobalOptions, listing: ClusterTasks, prefix
         options.notify(f"no files starting with {prefix!r}" if prefix else "no files")
     options.print_result(
         {"entries": listing.entries, "silent": listing.silent},
-        lambda: format_table(header, (_format_cluster_row(task, now) for task in listing.entries)),
+        format_table(header, (_format_cluster_row(task, now) for task in listing.entries)),
     )
     unreachable = [node.name for node in listing.silent]
     if unreachable:
@@ -137,7 +137,7 @@ def gc_command(options: GlobalOptions, /, **flags: bool) -> None:
     if result.kept_last_copies:
         files = format_count(result.kept_last_copies, "file")
         lines.append(f"kept {files} with too few copies on other machines")
-    options.print_result(result, lambda: lines)
+    options.print_result(result, lines)
 
 
 def _format_removals(result: GcResult) -> str:
@@ -171,7 +171,7 @@ def verify_command(options: GlobalOptions, task: TaskQuery | None) -> None:
     possible. The exit code is 6 if any corruption was found, even if it was repaired.
     """
     result = options.connect().send(VerifyRequest(task))
-    options.print_result(result, lambda: _format_verify_result(result))
+    options.print_result(result, _format_verify_result(result))
     if result.rotten:
         repaired = sum(task.repaired for task in result.rotten)
         lost = [format_task_name(task) for task in result.rotten if task.lost]

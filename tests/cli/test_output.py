@@ -51,7 +51,7 @@ def test_progress_bar_is_erased_before_line_is_printed(options: GlobalOptions) -
         options.notify("note")
         assert terminal.getvalue().endswith(f"{ERASE_LINE}note\n")
         bar(Progress("export", 2, 9))
-        options.print_result({}, lambda: ["result"])
+        options.print_result({}, ["result"])
         assert terminal.getvalue().endswith(f"{ERASE_LINE}result\n")
 
 
