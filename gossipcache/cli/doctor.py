@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
-from functools import partial
+from typing import TypeVarTuple
 
 import click
 
@@ -53,6 +53,8 @@ from gossipcache.requests import (
     TaskQuery,
 )
 
+Args = TypeVarTuple("Args")
+
 MIN_FREE_DISK_BYTES = 2**30
 CHECK_TIMEOUT_S = 3.0
 INBOUND_CHECK_TIMEOUT_S = 15.0
@@ -85,7 +87,8 @@ def doctor_command(options: GlobalOptions, cid: str | None, tag: str) -> int:
     """
     findings = list(run_checks(options.home))
     if cid is not None:
-        findings += _diagnose_task(ControlClient(options.home), TaskQuery(cid, tag))
+        diagnosis = _diagnose_task(ControlClient(options.home), TaskQuery(cid, tag))
+        findings += _convert_errors_to_findings("diagnosis", diagnosis)
     findings = [
         replace(finding, hint=adapt_to_shell(finding.hint, options.home_path))
         for finding in findings
@@ -133,14 +136,14 @@ def run_checks(home: Home) -> Iterator[DoctorFinding]:
         )
     elif not (client.is_node_listening() and client.uses_system_node):
         yield from _run_offline_checks(home)
-    node = _run_check("node", lambda: _check_node_running(client))
+    node = _run_check("node", _check_node_running, client)
     yield node
     if node.ok:
         yield from _convert_errors_to_findings("build", _check_builds(client))
-        yield _run_check("limits", lambda: _check_resource_limits(client))
+        yield _run_check("limits", _check_resource_limits, client)
         # A write makes the schedulers notice a faulty disk, which the next check then names.
         if not is_disk_hung:
-            yield _run_check("round trip", lambda: _check_import_and_export(client))
+            yield _run_check("round trip", _check_import_and_export, client)
         yield from _convert_errors_to_findings("cluster", _check_cluster(client))
         yield from _convert_errors_to_findings("members", _check_members(client))
         yield from _convert_errors_to_findings("reach", _check_inbound_connectivity(client))
@@ -151,18 +154,18 @@ def run_checks(home: Home) -> Iterator[DoctorFinding]:
 
 def _run_offline_checks(home: Home) -> Iterator[DoctorFinding]:
     """Run the checks that do not need a running node."""
-    yield _run_check("home", partial(_check_home, home))
-    yield _run_check("settings", partial(_check_settings, home))
-    yield _run_check("key", partial(_check_node_key, home))
+    yield _run_check("home", _check_home, home)
+    yield _run_check("settings", _check_settings, home)
+    yield _run_check("key", _check_node_key, home)
     yield from _check_recovery_key(home)
-    yield _run_check("disk", partial(_check_disk, home))
+    yield _run_check("disk", _check_disk, home)
     for seed in _read_configured_seeds(home):
-        yield _run_check(f"seed {seed}", partial(_check_tcp_connection, seed))
+        yield _run_check(f"seed {seed}", _check_tcp_connection, seed)
 
 
-def _run_check(name: str, check: Callable[[], str]) -> DoctorFinding:
+def _run_check(name: str, check: Callable[[*Args], str], *args: *Args) -> DoctorFinding:
     try:
-        return DoctorFinding(name, True, check())
+        return DoctorFinding(name, True, check(*args))
     except (GossipcacheError, OSError) as error:
         failure = normalize_error(error)
         return DoctorFinding(name, False, failure.message, failure.hint)
@@ -303,8 +306,7 @@ def _check_members(client: ControlClient) -> Iterator[DoctorFinding]:
         yield DoctorFinding(f"member {label}", alive, member.state, "" if alive else hint)
         # An address that we share with the member, such as that of docker0, leads back to us.
         alternates = [text for text in member.addresses[1:] if text not in own]
-        check = partial(_check_tcp_connection, member.address, *alternates)
-        yield _run_check(f"tcp {label}", check)
+        yield _run_check(f"tcp {label}", _check_tcp_connection, member.address, *alternates)
 
 
 def _check_inbound_connectivity(client: ControlClient) -> Iterator[DoctorFinding]:
@@ -360,11 +362,7 @@ def _diagnose_task(client: ControlClient, task: TaskQuery) -> Iterator[DoctorFin
         return f"{format_size(found.size)}, {found.digest}"
 
     yield _run_check(f"entry {task.cid}", stat)
-    try:
-        response = client.send(DiagnosisRequest(task), timeout_s=ROUND_TRIP_TIMEOUT_S)
-    except GossipcacheError as error:
-        yield DoctorFinding("diagnosis", False, error.message, error.hint)
-        return
+    response = client.send(DiagnosisRequest(task), timeout_s=ROUND_TRIP_TIMEOUT_S)
     for node in response.schedulers:
         yield _build_reachability_finding("scheduler", node, "reachable")
     for node in response.holders:
