@@ -4,18 +4,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import cache, partial
-from pathlib import Path
 from typing import Literal
 
 import trio
 from msgspec import Struct
 
 from gossipcache.admin.gateway_settings import select_settings
-from gossipcache.admin.lifecycle import try_enable_node
-from gossipcache.admin.local_home import LocalHome
-from gossipcache.admin.membership import create_cluster
 from gossipcache.admin.reachability import can_reach, listen_like_node, make_isolation_error
 from gossipcache.client.api import ControlClient
 from gossipcache.errors import (
@@ -33,7 +29,7 @@ from gossipcache.model.ids import parse_address
 from gossipcache.model.results import BootMethod, ErrorReport, MemberInfo
 from gossipcache.requests import InviteRequest, MembersRequest, PolicyRequest, StatusRequest
 from gossipcache.ssh.connection import HostConnection
-from gossipcache.ssh.destinations import split_port
+from gossipcache.ssh.destinations import get_machine_name
 from gossipcache.ssh.failures import describe_failure, raise_first_failure
 from gossipcache.ssh.install import Installer
 from gossipcache.ssh.known_hosts import KnownHost, read_known_hosts, remember_host
@@ -94,24 +90,10 @@ class MemberStatus(Struct):
 HostAction = Callable[[MemberStatus, HostConnection, Membership], Awaitable[None]]
 
 
-@dataclass(frozen=True)
-class Founder:
-    """This machine, after `cluster add` has created a cluster on it."""
-
-    recovery_path: Path
-    boot_method: BootMethod | None
-
-
 def has_cluster(home: Home) -> bool:
     """Return whether this machine is a member, or uses the system-wide node."""
     home.check_available()
     return home.is_member() or has_system_node(home)
-
-
-def found_cluster(local: LocalHome) -> Founder:
-    """Create a cluster that starts at boot."""
-    created = create_cluster(local, {})
-    return Founder(created.recovery_path, try_enable_node(local))
 
 
 def check_has_cluster(home: Home) -> None:
@@ -256,8 +238,10 @@ class Enrollment:
         pending = [status for status in self.statuses if status.state != "skipped"]
         if self._is_upgrade:
             # An earlier upgrade may have taken these down. They show whether this build starts.
-            await self._add_hosts([status for status in pending if self._is_offline(status.host)])
-        await self._add_hosts([status for status in pending if status.state == "connecting"])
+            offline = [status for status in pending if self._is_offline(status.host)]
+            await self._visitor.visit(offline, self._upgrade)
+        remaining = [status for status in pending if status.state == "connecting"]
+        await self._visitor.visit(remaining, self._upgrade if self._is_upgrade else self._add)
 
     def _find_member(self, host: str) -> MemberInfo | None:
         known = self._known_hosts.get(host)
@@ -280,15 +264,10 @@ class Enrollment:
                     f"on {host}, make ~/.local/share/gossipcache a symlink to that node's home",
                 )
 
-    async def _add_hosts(self, statuses: Sequence[MemberStatus]) -> None:
-        await self._visitor.visit(statuses, self._update_host)
-
-    async def _update_host(
+    async def _add(
         self, status: MemberStatus, connection: HostConnection, membership: Membership
     ) -> None:
-        if self._is_upgrade:
-            await self._upgrade(status, connection, membership)
-        elif membership.cluster_id is None:
+        if membership.cluster_id is None:
             _check_not_untrusted(status.host, self._members.values())
             self._check_not_online(status.host)
             status.state = "joining"
@@ -381,8 +360,7 @@ def _check_not_untrusted(host: str, members: Iterable[MemberInfo]) -> None:
     Such a machine could become trusted by claiming that it has no cluster. We go by the name that
     our user has typed, because the host can report any.
     """
-    login, _ = split_port(host)
-    full_name = login.rpartition("@")[2].lower()
+    full_name = get_machine_name(host)
     names = {full_name, full_name.partition(".")[0]}
     for member in members:
         aliases = {member.name.lower(), *(parse_address(text).host for text in member.addresses)}

@@ -132,6 +132,12 @@ def split_port(host: str) -> tuple[str, int | None]:
     return login, int(uri["port"]) if uri["port"] else None
 
 
+def get_machine_name(host: str) -> str:
+    """Return `host` in lower case, without its user and port."""
+    login, _ = split_port(host)
+    return login.rpartition("@")[2].lower()
+
+
 def split_host_list(text: str) -> list[str]:
     """Split at spaces and commas, except for those inside a range."""
     return re.findall(r"(?:\[[^\]]*\]|[^\s,])+", text)

@@ -30,6 +30,7 @@ def check_not_member(
     from gossipcache.ssh.destinations import (
         Destination,
         expand_hosts,
+        get_machine_name,
         parse_remote_path,
         split_host_list,
     )
@@ -41,8 +42,8 @@ def check_not_member(
     if not named:
         return
     client = connect()
-    logins = {_get_machine(host): host for host in hosts} | _map_logins(client)
-    if logins.keys().isdisjoint(map(_get_machine, named)):
+    logins = {get_machine_name(host): host for host in hosts} | _map_logins(client)
+    if logins.keys().isdisjoint(map(get_machine_name, named)):
         return
     path = remote.directory or "./"
     if not hosts and named == [client.send(StatusRequest()).name]:
@@ -66,6 +67,7 @@ def _choose_login(host: str, logins: dict[str, str]) -> str:
 
 def _map_logins(client: ControlClient) -> dict[str, str]:
     """Return the host that ssh takes, for each name, address and alias of a member."""
+    from gossipcache.ssh.destinations import get_machine_name
     from gossipcache.ssh.known_hosts import read_known_hosts
 
     known = read_known_hosts(client.home)
@@ -74,12 +76,4 @@ def _map_logins(client: ControlClient) -> dict[str, str]:
     for member in client.send(MembersRequest()).members:
         for name in (member.name, member.address.rpartition(":")[0].strip("[]")):
             logins[name.lower()] = aliases.get(member.id, name)
-    return logins | {_get_machine(alias): alias for alias in known}
-
-
-def _get_machine(host: str) -> str:
-    """Return `host` without its user and port."""
-    from gossipcache.ssh.destinations import split_port
-
-    login, _ = split_port(host)
-    return login.rpartition("@")[2].lower()
+    return logins | {get_machine_name(alias): alias for alias in known}
