@@ -16,13 +16,8 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
-from gossipcache.client.api import (
-    ControlClient,
-)
-from gossipcache.model.results import (
-    FetchResult,
-    ProgressCallback,
-)
+from gossipcache.client.export.call import ExportCall
+from gossipcache.model.results import FetchResult
 from gossipcache.requests import (
     ExportRequest,
     FetchRequest,
@@ -49,41 +44,27 @@ class FetchedContent(Struct, frozen=True):
 
 
 def fetch_content(
-    client: ControlClient,
-    request: FetchRequest,
-    on_progress: ProgressCallback | None,
-    output: PurePath,
-    stack: ExitStack,
-    scratch: DiskFile | None = None,
+    call: ExportCall, request: FetchRequest, stack: ExitStack, scratch: DiskFile | None = None
 ) -> FetchedContent:
-    """Open the node's copy until `stack` closes. Errors name the path of the `output`.
+    """Open the node's copy until `stack` closes. Errors name the path of the output.
 
     Raises:
         NoSpace: The store is full, or the output would not fit beside it. Given the empty file
             `scratch`, the node tries to write to that instead.
         ScratchFileRequired: The name is a path inside a directory; see `ranges`.
     """
-    fetching = client.open_fetch(
-        request, on_progress, None if scratch is None else scratch.fileno()
+    fetching = call.client.open_fetch(
+        request, call.on_progress, None if scratch is None else scratch.fileno()
     )
     result, fds, wait = stack.enter_context(fetching)
     # If the node has not filled `scratch` either, the kernel has dropped the descriptors.
     if scratch is not None and not fds and scratch.size() >= result.size:
         return FetchedContent(result, scratch, is_scratch=True, wait_until_verified=wait)
-    return _adopt_stored_copy(result, fds, wait, output, stack)
 
-
-def _adopt_stored_copy(
-    result: FetchResult,
-    fds: list[int],
-    wait: Callable[[], None],
-    output: PurePath,
-    stack: ExitStack,
-) -> FetchedContent:
-    """Join the descriptors of a fetch into one file, and let `stack` close them."""
     from gossipcache.system.disk import OsFile
     from gossipcache.system.segmented_file import SegmentedFile
 
+    output = call.request.path
     files = [stack.enter_context(closing(OsFile(fd, output))) for fd in fds]
     if len(files) != 1 + len(result.segments):  # The kernel drops those that exceed RLIMIT_NOFILE.
         raise make_os_error(errno.EMFILE, str(output))

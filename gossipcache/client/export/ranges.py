@@ -16,15 +16,16 @@ import msgspec
 from blake3 import blake3
 from msgspec.structs import replace
 
-from gossipcache.client.api import ControlClient, make_other_build_error
+from gossipcache.client.api import make_other_build_error
+from gossipcache.client.export.call import ExportCall
 from gossipcache.client.export.output_leaves import SelectedFile
 from gossipcache.client.export.plan import SPACE_MARGIN_BYTES
 from gossipcache.errors import IntegrityError
 from gossipcache.files.output_checker import OutputChecker
-from gossipcache.model.results import DownloadSource, FetchResult, ProgressCallback
+from gossipcache.model.results import DownloadSource, FetchResult
 from gossipcache.protocol.listing import Listing, decode_listing
 from gossipcache.protocol.outline import Outline
-from gossipcache.requests import MAX_RANGES, ExportRequest, OutlineRequest, RangesRequest
+from gossipcache.requests import MAX_RANGES, OutlineRequest, RangesRequest
 from gossipcache.system.chunks import CHUNK_BYTES, read_chunks
 from gossipcache.system.disk import OsFile, create_memory_file
 from gossipcache.system.filesystem import DiskFile
@@ -45,12 +46,10 @@ class RangeFetcher:
         sources: What each node has sent for all of them, by its id.
     """
 
-    def __init__(
-        self, client: ControlClient, request: ExportRequest, on_progress: ProgressCallback | None
-    ) -> None:
-        self._client = client
-        self._request = request
-        self._on_progress = on_progress
+    def __init__(self, call: ExportCall) -> None:
+        self._client = call.client
+        self._request = call.request
+        self._on_progress = call.on_progress
         self.sources: dict[str, DownloadSource] = {}
 
     def add_sources(self, sources: Iterable[DownloadSource]) -> None:

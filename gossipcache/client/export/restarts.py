@@ -6,24 +6,24 @@ import math
 import time
 from collections.abc import Callable
 
+from msgspec.structs import replace
+
 from gossipcache.client.api import ControlClient
+from gossipcache.client.export.call import ExportCall
 from gossipcache.errors import ConnectionLost, Interrupted, NodeUnreachable
-from gossipcache.model.results import ExportResult, Progress, ProgressCallback
-from gossipcache.requests import ExportRequest
+from gossipcache.model.results import ExportResult, Progress
 
 RESTART_TIMEOUT_S = 30.0
 
 
 def retry_after_restart(
-    attempt: Callable[[ControlClient, ExportRequest, ProgressCallback], ExportResult],
-    client: ControlClient,
-    request: ExportRequest,
-    on_progress: ProgressCallback | None,
+    attempt: Callable[[ExportCall], ExportResult], call: ExportCall
 ) -> ExportResult:
     """Call `attempt`, and again if it has made progress and the node comes back.
 
     This never starts the node, because the user may have stopped it.
     """
+    client = call.client
     # Only a new peak in a phase extends the wait, or a node that keeps crashing would hold us.
     peak_bytes: dict[str, int] = {}
     has_advanced, retry_until = False, -math.inf
@@ -32,12 +32,12 @@ def retry_after_restart(
         nonlocal has_advanced
         if progress.done_bytes > peak_bytes.get(progress.phase, 0):
             peak_bytes[progress.phase], has_advanced = progress.done_bytes, True
-        if on_progress is not None:
-            on_progress(progress)
+        if call.on_progress is not None:
+            call.on_progress(progress)
 
     while True:
         try:
-            return attempt(client, request, report)
+            return attempt(replace(call, on_progress=report))
         except (Interrupted, NodeUnreachable) as error:
             if has_advanced:
                 retry_until = time.monotonic() + min(client.deadline.remaining_s, RESTART_TIMEOUT_S)

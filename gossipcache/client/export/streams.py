@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, BinaryIO
 from gossipcache.client.api import (
     COPY_BUFFER_BYTES,
     ContentStream,
-    ControlClient,
 )
 from gossipcache.client.deadline import Deadline
+from gossipcache.client.export.call import ExportCall
 from gossipcache.client.export.destination import is_stream, resolve_fd_path
 from gossipcache.client.export.fetching import (
     FetchedContent,
@@ -34,11 +34,9 @@ from gossipcache.model.results import (
     ExportResult,
     FetchResult,
     FileChange,
-    ProgressCallback,
 )
 from gossipcache.requests import (
     ContentRequest,
-    ExportRequest,
 )
 
 if TYPE_CHECKING:
@@ -80,19 +78,16 @@ def open_output_stream(target: str, *, overwrite: bool) -> int | None:
     return _open_and_verify_type(target, os.O_WRONLY, stat.S_IFMT(mode))
 
 
-def export_to_stream(
-    client: ControlClient,
-    request: ExportRequest,
-    on_progress: ProgressCallback | None,
-) -> ExportResult:
+def export_to_stream(call: ExportCall) -> ExportResult:
     """Write the content to the stream at `request.path`. A directory becomes a tar archive."""
+    request = call.request
     target = str(request.path)
     descriptor = open_output_stream(target, overwrite=request.overwrite)
     if descriptor is None:
         raise _make_replaced_error(target)
     try:
         with open(descriptor, "wb") as file:
-            download = _write_content(client, file, request, on_progress)
+            download = _write_content(call, file)
             if request.sync and stat.S_ISBLK(os.fstat(descriptor).st_mode):
                 file.flush()
                 os.fsync(descriptor)
@@ -103,22 +98,18 @@ def export_to_stream(
     return ExportResult.from_download(download, target, [FileChange("added", target)])
 
 
-def _write_content(
-    client: ControlClient,
-    file: BinaryIO,
-    request: ExportRequest,
-    on_progress: ProgressCallback | None,
-) -> FetchResult | ContentResult:
+def _write_content(call: ExportCall, file: BinaryIO) -> FetchResult | ContentResult:
+    client, request = call.client, call.request
     if not request.path_filter.has_patterns:
         read = ContentRequest(request.task, local=request.local, outlasts_outage=True)
         try:
-            stream = client.stream_content(read, on_progress=on_progress)
+            stream = client.stream_content(read, on_progress=call.on_progress)
         except NoSpace:
             pass  # The node streams only what it can store, so we buffer the content instead.
         else:
             with stream:
                 return _copy_stream(stream, file, client.deadline)
-    with _open_verified_content(client, request, on_progress) as content:
+    with _open_verified_content(call) as content:
         file.writelines(_iter_content(content.file, content.result))
     return content.result
 
@@ -138,35 +129,28 @@ def _copy_stream(stream: ContentStream, file: BinaryIO, deadline: Deadline) -> C
 
 
 @contextmanager
-def _open_verified_content(
-    client: ControlClient, request: ExportRequest, on_progress: ProgressCallback | None
-) -> Iterator[FetchedContent]:
+def _open_verified_content(call: ExportCall) -> Iterator[FetchedContent]:
     """Provide the whole content. Raises `IntegrityError` if it is modified during the block."""
     from gossipcache.files.materialize import check_unmodified
 
     with ExitStack() as stack:
-        content = _fetch_verified(client, request, on_progress, stack)
+        content = _fetch_verified(call, stack)
         yield content
         check_unmodified(content.file, content.result.verified_mtime_ns)
 
 
-def _fetch_verified(
-    client: ControlClient,
-    request: ExportRequest,
-    on_progress: ProgressCallback | None,
-    stack: ExitStack,
-) -> FetchedContent:
-    if not request.path_filter.has_patterns:
-        fetch = build_fetch_request_without_link(request)
+def _fetch_verified(call: ExportCall, stack: ExitStack) -> FetchedContent:
+    if not call.request.path_filter.has_patterns:
+        fetch = build_fetch_request_without_link(call.request)
         with suppress(ScratchFileRequired):  # The name is a path inside a directory.
             with suppress(NoSpace):
-                return fetch_content(client, fetch, on_progress, request.path, stack)
+                return fetch_content(call, fetch, stack)
             scratch = stack.enter_context(open_scratch_file())
-            return fetch_content(client, fetch, on_progress, request.path, stack, scratch)
+            return fetch_content(call, fetch, stack, scratch)
     from gossipcache.client.export.ranges import RangeFetcher
 
     scratch = stack.enter_context(open_scratch_file())
-    result = RangeFetcher(client, request, on_progress).copy_selection(scratch)
+    result = RangeFetcher(call).copy_selection(scratch)
     return FetchedContent(result, scratch, is_scratch=True, wait_until_verified=lambda: None)
 
 
@@ -206,11 +190,7 @@ def _make_replaced_error(path: str) -> Conflict:
     return Conflict(f"cannot write to {path}: it was replaced during the export", "try again")
 
 
-def export_in_place(
-    client: ControlClient,
-    request: ExportRequest,
-    on_progress: ProgressCallback | None,
-) -> ExportResult:
+def export_in_place(call: ExportCall) -> ExportResult:
     """Overwrite the file at `request.path`.
 
     This cannot be undone, so all content is fetched and verified first.
@@ -218,12 +198,13 @@ def export_in_place(
     from gossipcache.files.rename_transaction import overwrite_in_place
     from gossipcache.system.disk import OsFile
 
+    request = call.request
     path = request.path
     # We hold it open throughout, because the directory's owner could replace it with a symlink.
     descriptor = _open_and_verify_type(str(path), os.O_RDWR | os.O_NOFOLLOW, stat.S_IFREG)
     with (
         closing(OsFile(descriptor, path)) as output,
-        _open_verified_content(client, request, on_progress) as content,
+        _open_verified_content(call) as content,
     ):
         if content.result.listing_size:
             raise Conflict(

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
-from gossipcache.client.api import ControlClient
+from gossipcache.client.export.call import ExportCall
 from gossipcache.client.export.fetching import (
     FetchedContent,
     build_fetch_request_without_link,
@@ -33,12 +33,10 @@ from gossipcache.errors import (
     NoSpace,
 )
 from gossipcache.files.scratch import register_scratch
-from gossipcache.home.directory import Home
 from gossipcache.model.results import (
     ExportResult,
     FetchResult,
     FileChange,
-    ProgressCallback,
 )
 from gossipcache.requests import (
     ExportRequest,
@@ -65,13 +63,9 @@ class CorruptCopy(Struct, frozen=True):
     error: IntegrityError | OSError
 
 
-def fetch_and_write(
-    client: ControlClient,
-    request: ExportRequest,
-    on_progress: ProgressCallback | None,
-    check_output: Callable[[], None],
-) -> ExportResult:
+def fetch_and_write(call: ExportCall) -> ExportResult:
     """Have the node fetch all of the content, and write it to `request.path`."""
+    request = call.request
     path = str(request.path)
     fetch = build_fetch_request(request, find_plain_device(path))
     if not request.dry_run:
@@ -79,10 +73,10 @@ def fetch_and_write(
     # Import these modules while we wait for the node.
     with closing(ThreadCall(partial(_import_writers, is_directory=is_dir(path)))):
         unverified = replace(fetch, defer_verification=True)
-        outcome = _fetch_and_write_once(client, request, unverified, on_progress, check_output)
+        outcome = _fetch_and_write_once(call, unverified)
     if isinstance(outcome, CorruptCopy):
         # The node repairs its copy if it verifies that before it responds.
-        outcome = _fetch_and_write_once(client, request, fetch, on_progress, check_output)
+        outcome = _fetch_and_write_once(call, fetch)
     if isinstance(outcome, CorruptCopy):
         raise outcome.error
     return outcome
@@ -141,27 +135,22 @@ def find_plain_device(path: str) -> int | None:
     return None
 
 
-def _fetch_and_write_once(
-    client: ControlClient,
-    request: ExportRequest,
-    fetch: FetchRequest,
-    on_progress: ProgressCallback | None,
-    check_output: Callable[[], None],
-) -> ExportResult | CorruptCopy:
+def _fetch_and_write_once(call: ExportCall, fetch: FetchRequest) -> ExportResult | CorruptCopy:
     """Write to `request.path`, which stays as it was if the content is corrupt."""
+    request = call.request
     near = PurePath(get_scratch_directory()) if request.dry_run else request.path
     with ExitStack() as stack:
-        token = stack.enter_context(register_scratch(client.home, near))
+        token = stack.enter_context(register_scratch(call.client.home, near))
         try:
-            content = fetch_content(client, fetch, on_progress, request.path, stack)
+            content = fetch_content(call, fetch, stack)
         except NoSpace:
             # An update may need less space. Measuring is slow, so the first attempt did not.
             fetch = replace(fetch, existing_bytes=_measure_existing_bytes(request.path))
             # Even if the store is full, the destination may be on another disk.
             scratch = stack.enter_context(open_scratch_file_near(OsDisk(), near, token))
-            content = fetch_content(client, fetch, on_progress, request.path, stack, scratch)
+            content = fetch_content(call, fetch, stack, scratch)
         try:
-            return _write_content(client.home, request, content, token, check_output)
+            return _write_content(call, content, token)
         except (IntegrityError, OSError) as error:
             if not is_repairable(content.result, error):
                 raise
@@ -175,15 +164,9 @@ def is_repairable(result: FetchResult, error: IntegrityError | OSError) -> bool:
     return is_damage and not was_verified
 
 
-def _write_content(
-    home: Home,
-    request: ExportRequest,
-    content: FetchedContent,
-    token: str,
-    check_output: Callable[[], None],
-) -> ExportResult:
+def _write_content(call: ExportCall, content: FetchedContent, token: str) -> ExportResult:
     """Write `content` with the help of the output's stat cache, unless it is a small file."""
-    result = content.result
+    request, result = call.request, content.result
     write = partial(
         write_output,
         OsDisk(),
@@ -193,14 +176,14 @@ def _write_content(
         token=token,
         is_scratch=content.is_scratch,
         wait_until_verified=content.wait_until_verified,
-        check_output=check_output,
+        check_output=call.check_output,
     )
     is_tree = result.listing_size > 0
     if not is_tree and result.size < MIN_COMPARED_BYTES:
         return write()
     from gossipcache.client.export.output_cache import OutputStatCache
 
-    stat_cache, checker = OutputStatCache(home, request, is_tree=is_tree), None
+    stat_cache, checker = OutputStatCache(call.client.home, request, is_tree=is_tree), None
     if is_tree:
         from gossipcache.files.output_checker import OutputChecker
 
