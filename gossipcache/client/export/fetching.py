@@ -40,7 +40,7 @@ class FetchedContent(Struct, frozen=True):
     result: FetchResult
     file: DiskFile
     is_scratch: bool
-    wait_until_verified: Callable[[], None]
+    wait_until_verified: Callable[[], None] = lambda: None
 
 
 def fetch_content(

@@ -151,7 +151,7 @@ def _fetch_verified(call: ExportCall, stack: ExitStack) -> FetchedContent:
 
     scratch = stack.enter_context(open_scratch_file())
     result = RangeFetcher(call).copy_selection(scratch)
-    return FetchedContent(result, scratch, is_scratch=True, wait_until_verified=lambda: None)
+    return FetchedContent(result, scratch, is_scratch=True)
 
 
 def _iter_content(file: DiskFile, result: FetchResult) -> Iterator[bytes]:

@@ -49,7 +49,7 @@ from gossipcache.system.thread_call import ThreadCall
 if TYPE_CHECKING:
     from gossipcache.files.known_files import KnownFiles
     from gossipcache.files.output_checker import OutputChecker
-    from gossipcache.system.filesystem import Disk, DiskFile
+    from gossipcache.system.filesystem import Disk
 
 LINKED_OUTPUT_WARNING = (
     "the disk has no room for a second copy, so large files are hard links to the cached ones;"
@@ -168,15 +168,7 @@ def _write_content(call: ExportCall, content: FetchedContent, token: str) -> Exp
     """Write `content` with the help of the output's stat cache, unless it is a small file."""
     request, result = call.request, content.result
     write = partial(
-        write_output,
-        OsDisk(),
-        request,
-        result,
-        content.file,
-        token=token,
-        is_scratch=content.is_scratch,
-        wait_until_verified=content.wait_until_verified,
-        check_output=call.check_output,
+        write_output, OsDisk(), request, content, token=token, check_output=call.check_output
     )
     is_tree = result.listing_size > 0
     if not is_tree and result.size < MIN_COMPARED_BYTES:
@@ -206,12 +198,9 @@ def _write_content(call: ExportCall, content: FetchedContent, token: str) -> Exp
 def write_output(
     disk: Disk,
     request: ExportRequest,
-    result: FetchResult,
-    file: DiskFile,
+    fetched: FetchedContent,
     *,
     token: str,
-    is_scratch: bool,
-    wait_until_verified: Callable[[], None] = lambda: None,
     check_output: Callable[[], None] = lambda: None,
     before_commit: Callable[[], None] = lambda: None,
     checker: OutputChecker | None = None,
@@ -221,10 +210,11 @@ def write_output(
     from gossipcache.files.materialize import ContentFile, compare_output
     from gossipcache.files.output_options import OutputOptions
 
+    result = fetched.result
     content = dataclasses.replace(
-        ContentFile.from_fetch(result, file),
-        is_temporary=is_scratch,
-        wait_until_verified=wait_until_verified,
+        ContentFile.from_fetch(result, fetched.file),
+        is_temporary=fetched.is_scratch,
+        wait_until_verified=fetched.wait_until_verified,
         checker=checker,
         known=known,
     )
