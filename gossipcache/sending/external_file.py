@@ -88,9 +88,3 @@ class ExternalFile(ReadOnlyFile):
     def stat(self) -> FileStat:
         """Return placeholder metadata in which only the size is meaningful."""
         return FileStat("file", 0, self.size(), 0, 0o400, 0)
-
-    def sync(self) -> None:
-        pass
-
-    def close(self) -> None:
-        pass

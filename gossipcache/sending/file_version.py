@@ -21,6 +21,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
+from dataclasses import dataclass
 from functools import cache
 from pathlib import PurePath
 
@@ -43,6 +44,7 @@ _close_lock = threading.Lock()
 """Keeps a descriptor open while a reader duplicates it."""
 
 
+@dataclass(slots=True, eq=False)
 class FileVersion:
     """The version of the file at `path` that `stamp` describes. Several threads may read it.
 
@@ -56,29 +58,17 @@ class FileVersion:
         is_rewritten: Whether a writer that had it open has changed it since we copied it.
     """
 
-    __slots__ = (
-        "_content",
-        "_held",
-        "digest",
-        "error",
-        "has_grown",
-        "is_lost",
-        "is_rewritten",
-        "is_touched",
-        "may_have_writer",
-        "path",
-        "stamp",
-    )
-
-    def __init__(self, path: str, stamp: FileStat | FileStamp) -> None:
-        self.path = path
-        self.stamp = stamp
-        self.digest: bytes | None = None
-        self.error: OSError | None = None
-        self.is_lost = self.is_touched = self.has_grown = False
-        self.may_have_writer = self.is_rewritten = False
-        self._held: OsFile | None = None
-        self._content: bytes | None = None
+    path: str
+    stamp: FileStat | FileStamp
+    digest: bytes | None = None
+    error: OSError | None = None
+    is_lost: bool = False
+    is_touched: bool = False
+    may_have_writer: bool = False
+    has_grown: bool = False
+    is_rewritten: bool = False
+    _held: OsFile | None = None
+    _content: bytes | None = None
 
     def hold(self) -> None:
         """Keep the file open until `release`, so that it no longer needs its name."""

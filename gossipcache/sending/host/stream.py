@@ -13,9 +13,7 @@ from contextlib import closing, suppress
 from blake3 import blake3
 
 from gossipcache.errors import IntegrityError, ProtocolError
-from gossipcache.sending.host.output import Output
-from gossipcache.sending.host.partial import PartialDirectory
-from gossipcache.ssh.channel import SenderChannel
+from gossipcache.sending.host.delivery import Delivery
 from gossipcache.ssh.messages.send import (
     BLOCK_BYTES,
     MAX_CHUNK_BYTES,
@@ -25,7 +23,6 @@ from gossipcache.ssh.messages.send import (
     Found,
     Origin,
     PartFile,
-    Prepare,
     Probe,
     Receiving,
     Reusable,
@@ -47,19 +44,13 @@ class StreamReceiver:
         is_resumed: Whether anything was taken from an earlier run.
     """
 
-    def __init__(
-        self,
-        channel: SenderChannel,
-        plan: Prepare,
-        output: Output,
-        partial: PartialDirectory,
-    ) -> None:
-        self._channel = channel
-        self._plan = plan
-        self._output = output
-        self._partial = partial
-        self._directory = partial.open_stream_directory()
-        self._pending = set(plan.streamed)
+    def __init__(self, delivery: Delivery) -> None:
+        self._channel = delivery.channel
+        self._plan = delivery.plan
+        self._output = delivery.output
+        self._partial = delivery.partial
+        self._directory = self._partial.open_stream_directory()
+        self._pending = set(self._plan.streamed)
         self._incoming: _IncomingFile | None = None
         self._done_bytes = 0
         self._reported_at = -math.inf

@@ -47,11 +47,11 @@ async def open_remote_feeder(
     installer: Installer,
     host: str,
     request: Scan,
-    timeout_s: float | None,
     progress: StatusCallback,
     warn: Callable[[str], None],
 ) -> AsyncIterator[RemoteFeeder]:
     """Log in to `host`, and scan the source there. If the source fails, so does the block."""
+    timeout_s = installer.launcher.options.timeout_s
     installation = HostRow(SOURCE_INDEX, Destination(host, ""), progress)
     connecting = installer.connect(
         host, installation.report_upload, MAX_SOURCE_MESSAGE_BYTES, is_source=True

@@ -55,7 +55,7 @@ class SendRun:
     install: bool
 
     def __post_init__(self) -> None:
-        self._timeout_s = self.launcher.options.timeout_s
+
         self._hosts: list[Host] = []
         self._first_listing: Listing | None = None
         dry_run = self.compare_options.dry_run
@@ -98,9 +98,7 @@ class SendRun:
 
         reconnector = Reconnector(name, self.launcher.options, self.warn)
         while True:
-            opening = open_remote_feeder(
-                self._installer, name, self.scan, self._timeout_s, self.progress, self.warn
-            )
+            opening = open_remote_feeder(self._installer, name, self.scan, self.progress, self.warn)
             try:
                 async with opening as feeder:
                     return await self._broadcast(feeder, report, feeder.connection)
@@ -128,7 +126,6 @@ class SendRun:
             compare_options=replace(self.compare_options, vanished=vanished),
             feed_options=self.scan.options,
             source_connection=source_connection,
-            timeout_s=self._timeout_s,
             would_install=self._would_install,
             warn=self.warn,
         )
