@@ -23,8 +23,8 @@ from gossipcache.cli.output_paths import check_output_path
 from gossipcache.client.export.command import build_export_request, export
 from gossipcache.client.export.destination import (
     check_destination,
-    is_regular_destination,
     is_stdout,
+    is_stream,
 )
 from gossipcache.client.once import get_or_create, save_private_result
 from gossipcache.errors import GossipcacheError, UsageError, explain_process_limits
@@ -76,8 +76,8 @@ def once_command(
     check_output_path(options, cid, target, command=command)
     request = build_export_request(TaskQuery(cid, tag), target, overwrite=overwrite)
     path = str(request.path)
-    is_stream = path == "-" or not is_regular_destination(path)
-    if not is_stream:
+    is_streamed = is_stream(path)
+    if not is_streamed:
         check_destination(path, overwrite=overwrite)
     client = options.connect()
 
@@ -97,7 +97,7 @@ def once_command(
             partial(export, client, request, bar),
             keep_private,
             on_progress=bar,
-            may_retry=not is_stream,  # It would be appended to what we have already written.
+            may_retry=not is_streamed,  # It would be appended to what we have already written.
         )
     if imported is not None:
         print_import_warnings(options, imported, ttl_s)
