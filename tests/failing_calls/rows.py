@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
+from gossipcache.schedule.scheduler import INITIAL_PARENT_BAN_S
 from tests.failing_calls.disk import (
     DENIED_ONCE,
     EIO_ONCE,
@@ -162,7 +163,13 @@ NODE_ROWS = (
         ],
         disks=["node"],
     ),
-    Row("node-serves", "--home {peer} export new out --timeout 4s", disks=["node"]),
+    Row(
+        "node-serves",
+        # A holder whose read fails within a piece can only close the connection. The reader learns
+        # why when it connects again, so it needs time to outlast the ban.
+        f"--home {{peer}} export new out --timeout {INITIAL_PARENT_BAN_S + 4:g}s",
+        disks=["node"],
+    ),
 )
 
 ROWS = (*COMMAND_ROWS, *NODE_ROWS)
