@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from dataclasses import KW_ONLY, InitVar, dataclass
 
 from gossipcache.dht.membership.broadcast import BroadcastQueue
 from gossipcache.dht.membership.effects import StartJoin, StartPushPull, SwimEffect
@@ -30,6 +31,7 @@ _CATCH_UP_THRESHOLD_RECORDS = 4
 """If a sync returns more records than this, we are probably still behind and sync again soon."""
 
 
+@dataclass
 class AntiEntropy:
     """The scheduling policy for push/pulls and join attempts.
 
@@ -40,45 +42,36 @@ class AntiEntropy:
     address. Otherwise we only accept the saved node ID.
     """
 
-    def __init__(
-        self,
-        config: SwimConfig,
-        *,
-        table: MemberTable,
-        queue: BroadcastQueue,
-        timers: TimerHeap,
-        rng: random.Random,
-        start_probe: Callable[[Member, float], None],
-        emit: Callable[[SwimEffect], None],
-        seeds: tuple[Address, ...],
-        saved_members: tuple[SavedMember, ...],
-        is_authenticated: bool,
-        now: float,
-    ) -> None:
-        self._config = config
-        self._table = table
-        self._queue = queue
-        self._timers = timers
-        self._rng = rng
-        self._start_probe = start_probe
-        self._emit = emit
-        self._seeds = seeds
+    config: SwimConfig
+    _: KW_ONLY
+    table: MemberTable
+    queue: BroadcastQueue
+    timers: TimerHeap
+    rng: random.Random
+    start_probe: Callable[[Member, float], None]
+    emit: Callable[[SwimEffect], None]
+    seeds: tuple[Address, ...]
+    saved_members: InitVar[tuple[SavedMember, ...]]
+    is_authenticated: bool
+    now: InitVar[float]
+
+    def __post_init__(self, saved_members: tuple[SavedMember, ...], now: float) -> None:
         self._seed_nodes: dict[Address, NodeId] = {}
         self._saved_members = {member.node_id: member for member in saved_members}
-        self._saved_members_expire_at = now + config.dead_member_ttl_s
-        self._is_authenticated = is_authenticated
-        self._has_tried_seeds = not seeds
+        self._saved_members_expire_at = now + self.config.dead_member_ttl_s
+        self._has_tried_seeds = not self.seeds
         self._has_digest_matched = False
         """Whether another node's digest has matched ours since the last sync tick."""
-        timers.set(
-            "sync-tick", now + rng.random() * SYNC_PERIOD_INTERVALS * config.probe_interval_s
+        self.timers.set(
+            "sync-tick",
+            now + self.rng.random() * SYNC_PERIOD_INTERVALS * self.config.probe_interval_s,
         )
-        timers.set("reconnect-tick", now)
+        self.timers.set("reconnect-tick", now)
 
     def record_seed_node(self, address: Address, node: NodeId) -> None:
         """Remember the node ID at a seed address, so that the seed is skipped while it is alive."""
         self._seed_nodes[address] = node
-        if not self._is_authenticated and node != self._table.me.node_id:
+        if not self.is_authenticated and node != self.table.me.node_id:
             # Loopback clusters are unauthenticated, and this seed may belong to a different one
             # than last time. Contacting our saved members would merge the two.
             self._saved_members.clear()
@@ -87,7 +80,7 @@ class AntiEntropy:
     def unseen_saved_members(self) -> tuple[SavedMember, ...]:
         """The members saved by the previous run that we have not heard from yet."""
         return tuple(
-            saved for node, saved in self._saved_members.items() if self._table.get(node) is None
+            saved for node, saved in self._saved_members.items() if self.table.get(node) is None
         )
 
     def get_saved_addresses(self, node: NodeId) -> tuple[Address, ...]:
@@ -101,24 +94,24 @@ class AntiEntropy:
 
         This is the case when the gossip queue is either empty or backlogged.
         """
-        return not self._queue.count or self._queue.is_backlogged
+        return not self.queue.count or self.queue.is_backlogged
 
     def on_digest_match(self) -> None:
         """Skip the next periodic sync, unless we still have updates to gossip."""
-        self._has_digest_matched |= not self._queue.count
+        self._has_digest_matched |= not self.queue.count
 
     def on_digest_mismatch(self, node: NodeId, now: float) -> None:
         """Start a push/pull with `node` now, unless gossip is likely to resolve the mismatch."""
-        if self._table.get(node) is None or not self.needs_push_pull or "resync" in self._timers:
+        if self.table.get(node) is None or not self.needs_push_pull or "resync" in self.timers:
             return
-        self._timers.set("resync", now + _RESYNC_COOLDOWN_INTERVALS * self._config.probe_interval_s)
-        self._emit(StartPushPull(node))
+        self.timers.set("resync", now + _RESYNC_COOLDOWN_INTERVALS * self.config.probe_interval_s)
+        self.emit(StartPushPull(node))
 
     def on_records_pulled(self, record_count: int, now: float) -> None:
         """Schedule a follow-up sync if a push/pull returned many records."""
-        if record_count > _CATCH_UP_THRESHOLD_RECORDS and "catch-up" not in self._timers:
-            wait_s = self._config.probe_interval_s * (0.25 + self._rng.random() / 2)
-            self._timers.set("catch-up", now + wait_s)
+        if record_count > _CATCH_UP_THRESHOLD_RECORDS and "catch-up" not in self.timers:
+            wait_s = self.config.probe_interval_s * (0.25 + self.rng.random() / 2)
+            self.timers.set("catch-up", now + wait_s)
 
     def start_catch_up_sync(self) -> None:
         """Sync with either a seed or a random member.
@@ -127,14 +120,14 @@ class AntiEntropy:
         join.
         """
         seeds = [node for node in self._seed_nodes.values() if self._is_other_live_member(node)]
-        if seeds and self._rng.random() < 0.5:
-            self._emit(StartPushPull(self._rng.choice(seeds)))
+        if seeds and self.rng.random() < 0.5:
+            self.emit(StartPushPull(self.rng.choice(seeds)))
         else:
             self._sync_with_random_member()
 
     def on_sync_tick(self, now: float) -> None:
         """Start a push/pull unless a digest has matched since the last tick."""
-        self._timers.set("sync-tick", now + SYNC_PERIOD_INTERVALS * self._config.probe_interval_s)
+        self.timers.set("sync-tick", now + SYNC_PERIOD_INTERVALS * self.config.probe_interval_s)
         has_matched, self._has_digest_matched = self._has_digest_matched, False
         if not has_matched:
             self._sync_with_random_member()
@@ -145,12 +138,12 @@ class AntiEntropy:
         An isolated peer also dials the addresses of schedulers still marked alive, because
         replacement nodes may have taken those addresses and nothing else would reveal the change.
         """
-        phase = self._table.me.phase
-        is_alone, is_joining = self._table.is_alone, phase == "joining"
-        interval_s = RECONNECT_PERIOD_INTERVALS * self._config.probe_interval_s
+        phase = self.table.me.phase
+        is_alone, is_joining = self.table.is_alone, phase == "joining"
+        interval_s = RECONNECT_PERIOD_INTERVALS * self.config.probe_interval_s
         if is_alone or is_joining:
-            interval_s = self._config.probe_interval_s
-        self._timers.set("reconnect-tick", now + interval_s * (0.75 + self._rng.random() / 2))
+            interval_s = self.config.probe_interval_s
+        self.timers.set("reconnect-tick", now + interval_s * (0.75 + self.rng.random() / 2))
         if phase == "left":
             return
         self._retry_dead_member(now)
@@ -161,23 +154,23 @@ class AntiEntropy:
             self._rejoin_saved_members(now, is_alone=is_alone)
         self._has_tried_seeds = True
         for seed in self._choose_seeds(is_alone=is_alone, is_isolated=is_isolated):
-            self._emit(StartJoin(seed))
+            self.emit(StartJoin(seed))
 
     def _choose_seeds(self, *, is_alone: bool, is_isolated: bool) -> list[Address]:
         """Return the addresses to join through at this tick."""
         missing = [
             seed
-            for seed in self._seeds
+            for seed in self.seeds
             if not seed.is_dns and (is_isolated or not self._is_seed_live(seed))
         ]
-        if is_isolated and self._is_authenticated:
-            for member in self._table.sample_schedulers(1):
+        if is_isolated and self.is_authenticated:
+            for member in self.table.sample_schedulers(1):
                 missing += member.addresses
         if missing and not is_alone:
-            missing = [self._rng.choice(missing)]
+            missing = [self.rng.choice(missing)]
         # Peers are many, so they query DNS only while they have no scheduler.
-        if self._table.me.is_scheduler or is_isolated or self._table.live_count == 1:
-            missing += [seed for seed in self._seeds if seed.is_dns]
+        if self.table.me.is_scheduler or is_isolated or self.table.live_count == 1:
+            missing += [seed for seed in self.seeds if seed.is_dns]
         return missing
 
     def _rejoin_saved_members(self, now: float, *, is_alone: bool) -> None:
@@ -192,18 +185,18 @@ class AntiEntropy:
         targets = [
             saved
             for saved in self._saved_members.values()
-            if saved.addresses != self._table.me.addresses
+            if saved.addresses != self.table.me.addresses
         ]
         if targets and not is_alone:
-            probability = _RECONNECT_FANOUT * len(targets) / self._table.live_count
-            targets = [self._rng.choice(targets)] if self._rng.random() < probability else []
+            probability = _RECONNECT_FANOUT * len(targets) / self.table.live_count
+            targets = [self.rng.choice(targets)] if self.rng.random() < probability else []
         for member in targets:
-            if self._is_authenticated:
+            if self.is_authenticated:
                 for address in member.addresses:
-                    if address not in self._table.me.addresses:
-                        self._emit(StartJoin(address))
+                    if address not in self.table.me.addresses:
+                        self.emit(StartJoin(address))
             else:
-                self._emit(StartPushPull(member.node_id))
+                self.emit(StartPushPull(member.node_id))
 
     def _retry_dead_member(self, now: float) -> None:
         """Occasionally probe a random dead scheduler to see whether it has recovered.
@@ -211,23 +204,23 @@ class AntiEntropy:
         The total rate of these probes does not depend on the cluster size. A peer sends them only
         if it knows of no live scheduler.
         """
-        if not self._table.me.is_scheduler and self._table.live_count > 1:
+        if not self.table.me.is_scheduler and self.table.live_count > 1:
             return
-        probability = _RECONNECT_FANOUT * self._table.dead_count / self._table.live_count
-        dead = self._table.choose_dead_scheduler() if self._rng.random() < probability else None
+        probability = _RECONNECT_FANOUT * self.table.dead_count / self.table.live_count
+        dead = self.table.choose_dead_scheduler() if self.rng.random() < probability else None
         if dead is not None:
-            self._start_probe(dead, now)
-            self._emit(StartPushPull(dead.node_id))
+            self.start_probe(dead, now)
+            self.emit(StartPushPull(dead.node_id))
 
     def _sync_with_random_member(self) -> None:
-        for member in self._table.sample_schedulers(1):
-            self._emit(StartPushPull(member.node_id))
+        for member in self.table.sample_schedulers(1):
+            self.emit(StartPushPull(member.node_id))
 
     def _is_other_live_member(self, node: NodeId) -> bool:
-        member = self._table.get(node)
-        return member is not None and member.is_live and node != self._table.me.node_id
+        member = self.table.get(node)
+        return member is not None and member.is_live and node != self.table.me.node_id
 
     def _is_seed_live(self, seed: Address) -> bool:
         node = self._seed_nodes.get(seed)
-        member = self._table.get_by_address(seed) if node is None else self._table.get(node)
+        member = self.table.get_by_address(seed) if node is None else self.table.get(node)
         return member is not None and member.is_live

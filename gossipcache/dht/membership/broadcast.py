@@ -25,6 +25,7 @@ ENCRYPTION_OVERHEAD_BYTES = 72
 """The bytes that `gossipcache.net.datagram_crypto` adds to each datagram."""
 MAX_HEADER_BYTES = 112
 """An upper bound on the size of a datagram that carries no updates."""
+_GOSSIP_CAPACITY_BYTES = MAX_DATAGRAM_BYTES - ENCRYPTION_OVERHEAD_BYTES - MAX_HEADER_BYTES
 RECORD_OVERHEAD_BYTES = 1 + 3 + 34 + 66
 """The CBOR array header, payload length, key and signature of a signed record."""
 ACCUSATION_BYTES = 1 + 17 + 9 + 8 + 17 + 66
@@ -183,25 +184,15 @@ class BroadcastQueue:
             self._heap.clear()
 
 
+@dataclass
 class DatagramWriter:
     """A builder for outgoing datagrams, which fills their spare space with queued updates."""
 
-    def __init__(
-        self,
-        cluster_id: bytes,
-        table: MemberTable,
-        queue: BroadcastQueue,
-        get_accusations: Callable[[NodeId], tuple[Accusation, ...]],
-        emit: Callable[[SwimEffect], None],
-    ) -> None:
-        self._gossip_capacity_bytes = (
-            MAX_DATAGRAM_BYTES - ENCRYPTION_OVERHEAD_BYTES - MAX_HEADER_BYTES
-        )
-        self._cluster_id = cluster_id
-        self._table = table
-        self._queue = queue
-        self._get_accusations = get_accusations
-        self._emit = emit
+    cluster_id: bytes
+    table: MemberTable
+    queue: BroadcastQueue
+    get_accusations: Callable[[NodeId], tuple[Accusation, ...]]
+    emit: Callable[[SwimEffect], None]
 
     def send(
         self,
@@ -224,27 +215,27 @@ class DatagramWriter:
         accusations: tuple[Accusation, ...] = ()
         if recipient is not None and recipient.state in ("suspect", "dead"):
             records += (recipient.record,)
-            accusations = self._get_accusations(recipient.node_id)[:2]
-        available_bytes = self._gossip_capacity_bytes - ACCUSATION_BYTES * len(accusations)
+            accusations = self.get_accusations(recipient.node_id)[:2]
+        available_bytes = _GOSSIP_CAPACITY_BYTES - ACCUSATION_BYTES * len(accusations)
         available_bytes -= sum(max_encoded_size(record) for record in records)
         while available_bytes < 0:
             available_bytes += max_encoded_size(records[0])
             records = records[1:]
         # Transmissions are limited, so spend them only on schedulers, which pass updates on.
         is_to_scheduler = recipient is not None and recipient.is_scheduler
-        may_carry_updates = is_gossip_round or not self._queue.is_backlogged
-        if self._queue.count and is_to_scheduler and may_carry_updates:
-            broadcasts = self._queue.take_updates(
-                available_bytes, retransmit_limit(self._table.live_count)
+        may_carry_updates = is_gossip_round or not self.queue.is_backlogged
+        if self.queue.count and is_to_scheduler and may_carry_updates:
+            broadcasts = self.queue.take_updates(
+                available_bytes, retransmit_limit(self.table.live_count)
             )
             records += tuple(broadcasts[0])
             accusations += tuple(broadcasts[1])
         message = message_type(
-            cluster_id=self._cluster_id,
-            sender=self._table.me.node_id,
+            cluster_id=self.cluster_id,
+            sender=self.table.me.node_id,
             records=records,
             accusations=accusations,
             **fields,
         )
         key = None if recipient is None else recipient.public_key
-        self._emit(SendDatagram(address, message, key))
+        self.emit(SendDatagram(address, message, key))

@@ -75,6 +75,7 @@ class _ForwardedPing:
     origin_sequence: int
 
 
+@dataclass
 class Prober:
     """The probes in flight, both our own and those that we forward for other nodes.
 
@@ -82,24 +83,16 @@ class Prober:
     ends the whole probe, and "forward" ends a forwarded ping.
     """
 
-    def __init__(
-        self,
-        config: SwimConfig,
-        table: MemberTable,
-        timers: TimerHeap,
-        health: LocalHealth,
-        writer: DatagramWriter,
-        rng: random.Random,
-        emit: Callable[[SwimEffect], None],
-    ) -> None:
-        self._config = config
-        self._direct_timeout_s = config.probe_interval_s * _DIRECT_TIMEOUT_FRACTION
-        self._table = table
-        self._timers = timers
-        self._health = health
-        self._writer = writer
-        self._rng = rng
-        self._emit = emit
+    config: SwimConfig
+    table: MemberTable
+    timers: TimerHeap
+    health: LocalHealth
+    writer: DatagramWriter
+    rng: random.Random
+    emit: Callable[[SwimEffect], None]
+
+    def __post_init__(self) -> None:
+        self._direct_timeout_s = self.config.probe_interval_s * _DIRECT_TIMEOUT_FRACTION
         self._probes: dict[int, _PendingProbe] = {}
         self._sequences: dict[NodeId, int] = {}
         self._forwarded_pings: dict[int, _ForwardedPing] = {}
@@ -129,7 +122,7 @@ class Prober:
             if ping.target == target.node_id
         ]
         for sequence in forwarded:
-            self._timers.cancel(("forward", sequence))
+            self.timers.cancel(("forward", sequence))
             self.on_forward_timeout(sequence)
         self.start_probe(target, now)
         tcp_only = bool(forwarded) or target.state != "alive"
@@ -139,17 +132,17 @@ class Prober:
         """Ping the target over TCP and, unless `tcp_only`, through helpers."""
         probe = self._probes[sequence]
         probe.timer = ("probe", sequence)
-        self._timers.set(probe.timer, max(probe.deadline, now + probe.indirect_timeout_s))
-        if self._table.get(probe.target) is None:
+        self.timers.set(probe.timer, max(probe.deadline, now + probe.indirect_timeout_s))
+        if self.table.get(probe.target) is None:
             return
         count = 0 if tcp_only else INDIRECT_PROBE_COUNT
-        helpers = self._table.sample_schedulers(count, exclude=(probe.target,))
+        helpers = self.table.sample_schedulers(count, exclude=(probe.target,))
         probe.helpers = tuple(helper.node_id for helper in helpers)
         for helper in helpers:
-            self._writer.send(
+            self.writer.send(
                 IndirectPing, helper.address, helper, sequence=sequence, target=probe.target
             )
-        self._emit(SendTcpPing(probe.target))
+        self.emit(SendTcpPing(probe.target))
 
     def on_probe_timeout(self, sequence: int) -> NodeId | None:
         """Mark a probe as failed, update the local health score, and return whom to suspect."""
@@ -159,8 +152,8 @@ class Prober:
         self._tcp_round_trips_s.pop(probe.target, None)
         if probe.was_alive:
             missing = len(probe.helpers) - len(probe.nacks)
-            self._health.record_failure(missing if probe.helpers else 1)
-        current = self._table.get(probe.target)
+            self.health.record_failure(missing if probe.helpers else 1)
+        current = self.table.get(probe.target)
         if current is None or current.incarnation != probe.incarnation:
             return None  # The ping may have gone to a process that has since been replaced.
         return probe.target
@@ -169,7 +162,7 @@ class Prober:
         self, request: IndirectPing, origin: NodeId, source: Address, now: float
     ) -> None:
         """Ping the target of `request` on behalf of `origin`."""
-        target = self._table.get(request.target)
+        target = self.table.get(request.target)
         if (
             target is None
             or not target.is_live
@@ -182,7 +175,7 @@ class Prober:
             target.node_id, origin, source, request.sequence
         )
         self._send_ping(target, sequence)
-        self._timers.set(
+        self.timers.set(
             ("forward", sequence), now + self._direct_timeout_s * _NACK_TIMEOUT_FRACTION
         )
 
@@ -196,7 +189,7 @@ class Prober:
         ping = self._forwarded_pings.get(sequence)
         if ping is not None and ping.target == sender:
             del self._forwarded_pings[sequence]
-            self._timers.cancel(("forward", sequence))
+            self.timers.cancel(("forward", sequence))
             self._send_reply(Ack, ping.origin_address, ping.origin, ping.origin_sequence)
             return None
         probe = self._probes.get(sequence)
@@ -207,7 +200,7 @@ class Prober:
             self._tcp_round_trips_s.pop(probe.target, None)
         # If it is our own link that is slow, the score must stay up for the other members.
         if probe.target not in self._tcp_round_trips_s:
-            self._health.record_success()
+            self.health.record_success()
         return probe.target
 
     def handle_nack(self, sequence: int, sender: NodeId) -> None:
@@ -226,7 +219,7 @@ class Prober:
             self._finish_probe(self._sequences[target])
 
     def _start_direct_probe(self, target: Member, now: float) -> int:
-        sequence, config, factor = self._allocate_sequence(), self._config, self._health.multiplier
+        sequence, config, factor = self._allocate_sequence(), self.config, self.health.multiplier
         slow_timeout_s = _SLOW_PROBE_ROUND_TRIPS * self._tcp_round_trips_s.get(target.node_id, 0.0)
         self._probes[sequence] = probe = _PendingProbe(
             target.node_id,
@@ -238,7 +231,7 @@ class Prober:
         )
         self._sequences[target.node_id] = sequence
         self._send_ping(target, sequence)
-        self._timers.set(probe.timer, now + self._direct_timeout_s * factor)
+        self.timers.set(probe.timer, now + self._direct_timeout_s * factor)
         return sequence
 
     def _escalate_to_indirect_probe(
@@ -247,35 +240,35 @@ class Prober:
         """Move a probe to its indirect phase now, if it is still in the direct phase."""
         key = self._probes[sequence].timer
         if key[0] == "direct":
-            self._timers.cancel(key)
+            self.timers.cancel(key)
             self.start_indirect_probe(sequence, now, tcp_only=tcp_only)
 
     def _send_reply(
         self, message_type: type[Ack | Nack], address: Address, origin: NodeId, sequence: int
     ) -> None:
-        self._writer.send(message_type, address, self._table.get(origin), sequence=sequence)
+        self.writer.send(message_type, address, self.table.get(origin), sequence=sequence)
 
     def _send_ping(self, target: Member, sequence: int) -> None:
-        self._writer.send(
+        self.writer.send(
             Ping,
             target.address,
             target,
             sequence=sequence,
             target=target.node_id,
-            incarnation=self._table.me.incarnation,
-            view=self._table.short_digest(),
+            incarnation=self.table.me.incarnation,
+            view=self.table.short_digest(),
         )
 
     def _finish_probe(self, sequence: int) -> _PendingProbe | None:
         probe = self._probes.pop(sequence, None)
         if probe is not None:
             del self._sequences[probe.target]
-            self._timers.cancel(probe.timer)
+            self.timers.cancel(probe.timer)
         return probe
 
     def _allocate_sequence(self) -> int:
         while True:
             # Unpredictable, so that an off-path attacker cannot forge the ack.
-            sequence = self._rng.getrandbits(32)
+            sequence = self.rng.getrandbits(32)
             if sequence not in self._probes and sequence not in self._forwarded_pings:
                 return sequence

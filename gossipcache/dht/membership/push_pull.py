@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
+from dataclasses import dataclass
 
 import trio
 
@@ -63,27 +64,21 @@ _PERMANENT_JOIN_ERRORS = (NotPermitted, DuplicateNodeKey, UnsupportedVersion)
 _log = logging.getLogger(__name__)
 
 
+@dataclass
 class PushPull:
     """Both sides of the push/pull protocol. Also tracks whether this node has joined.
 
     The constructor registers RPC handlers, so call it before the transport starts serving.
     """
 
-    def __init__(
-        self,
-        trust: TrustStore,
-        rpc: RpcTransport,
-        metrics: Metrics,
-        on_policy_digest: Callable[[NodeId, int], Awaitable[None]] | None,
-        apply_effects: Callable[[Iterable[SwimEffect]], None],
-        network: Network,
-    ) -> None:
-        self._trust = trust
-        self._rpc = rpc
-        self._metrics = metrics
-        self._on_policy_digest = on_policy_digest
-        self._apply_effects = apply_effects
-        self._network = network
+    trust: TrustStore
+    rpc: RpcTransport
+    metrics: Metrics
+    on_policy_digest: Callable[[NodeId, int], Awaitable[None]] | None
+    apply_effects: Callable[[Iterable[SwimEffect]], None]
+    network: Network
+
+    def __post_init__(self) -> None:
         self._core: SwimCore | None = None
         self._in_flight: set[NodeId | Address] = set()
         self._seeds: tuple[Address, ...] = ()
@@ -104,9 +99,9 @@ class PushPull:
         """True until we have tried every address of a DNS seed, and reached most of them."""
         self._was_reached: dict[Address, bool] = {}
         """The result of the latest attempt at each address during discovery."""
-        rpc.register_handler(SyncOpenRequest, self._handle_sync_open)
-        rpc.register_handler(SyncRangeRequest, self._handle_sync_range)
-        rpc.register_handler(SyncPush, self._handle_sync_push)
+        self.rpc.register_handler(SyncOpenRequest, self._handle_sync_open)
+        self.rpc.register_handler(SyncRangeRequest, self._handle_sync_range)
+        self.rpc.register_handler(SyncPush, self._handle_sync_push)
 
     def start(
         self,
@@ -122,7 +117,7 @@ class PushPull:
         self._join_targets = {seed: seed for seed in seeds if seed not in core.me.addresses}
         for saved in saved_members:
             for address in saved.addresses if saved.was_alive else ():
-                if not self._trust.cluster.requires_admission:
+                if not self.trust.cluster.requires_admission:
                     self._join_targets.setdefault(saved.node_id, address)
                 elif address not in core.me.addresses:
                     self._join_targets[address] = address
@@ -148,7 +143,7 @@ class PushPull:
         Anyone may have that address by now, so a failure says nothing about this node.
         """
         with suppress(GossipcacheError):
-            peer, opened = await self._rpc.request_address(
+            peer, opened = await self.rpc.request_address(
                 address, self._build_open_request(), SyncOpenResponse, SYNC_REQUEST_TIMEOUT_S
             )
             await self._exchange_member_lists(peer.node_id, opened, rebroadcast=True)
@@ -160,7 +155,7 @@ class PushPull:
         """
         core = self._running_core
         try:
-            addresses = await self._network.resolve(
+            addresses = await self.network.resolve(
                 Address(seed.host.removeprefix(DNS_PREFIX), seed.port)
             )
         except OSError as error:
@@ -200,14 +195,14 @@ class PushPull:
         try:
             request = self._build_open_request()
             if isinstance(target, Address):
-                peer, opened = await self._rpc.request_address(
+                peer, opened = await self.rpc.request_address(
                     target, request, SyncOpenResponse, SYNC_REQUEST_TIMEOUT_S
                 )
                 node = peer.node_id
                 core.anti_entropy.record_seed_node(target, node)
             else:
                 node = target
-                opened = await self._rpc.request(
+                opened = await self.rpc.request(
                     node, request, SyncOpenResponse, SYNC_REQUEST_TIMEOUT_S
                 )
             if node != core.me.node_id:
@@ -221,7 +216,7 @@ class PushPull:
                 self._remove_join_target(target)
         except GossipcacheError as error:
             if not isinstance(target, Address):
-                self._metrics.member_sync_failures.inc()
+                self.metrics.member_sync_failures.inc()
             self._record_join_failure(seed or target, error)
             was_reached = False
         finally:
@@ -235,23 +230,23 @@ class PushPull:
         """Exchange the differences between the two member lists, one ID range at a time."""
         core = self._running_core
 
-        if self._on_policy_digest is not None:
-            await self._on_policy_digest(node, opened.policy_digest)
+        if self.on_policy_digest is not None:
+            await self.on_policy_digest(node, opened.policy_digest)
         self._merge(node, [opened.record], (), rebroadcast=rebroadcast)
         start = None if opened.equal else b""
         with trio.move_on_after(SYNC_TOTAL_TIMEOUT_S):
             while start is not None:
                 request = push_pull_codec.build_range_request(core.state, start)
-                response = await self._rpc.request(
+                response = await self.rpc.request(
                     node, request, SyncRangeResponse, SYNC_REQUEST_TIMEOUT_S
                 )
                 self._merge(node, response.records, response.accusations, rebroadcast=rebroadcast)
                 for push in push_pull_codec.iter_push_messages(core.state, response.wanted):
-                    await self._rpc.notify(node, push)
+                    await self.rpc.notify(node, push)
                 if response.until and response.until <= start:
                     raise ProtocolError("push/pull range cursor did not advance")
                 start = response.until or None
-            self._metrics.member_sync_successes.inc()
+            self.metrics.member_sync_successes.inc()
             return
         raise TimedOut(f"push/pull timed out after {SYNC_TOTAL_TIMEOUT_S:g} s")
 
@@ -267,13 +262,13 @@ class PushPull:
         effects = self._running_core.merge_remote_state(
             records, accusations, trio.current_time(), rebroadcast=rebroadcast, sender=sender
         )
-        self._apply_effects(effects)
+        self.apply_effects(effects)
 
     def _build_open_request(self, conflicting_record: Signed | None = None) -> SyncOpenRequest:
         return push_pull_codec.build_open_request(
             self._running_core.state,
-            self._trust.cluster.cluster_id,
-            self._trust.digest,
+            self.trust.cluster.cluster_id,
+            self.trust.digest,
             conflicting_record,
         )
 
@@ -357,7 +352,7 @@ class PushPull:
         message = f"cannot join the cluster yet, running standalone and retrying: {summary}"
         if seeds:
             hint = "start a node at that address, or check the firewall (TCP and UDP)"
-        elif self._trust.cluster.requires_admission:
+        elif self.trust.cluster.requires_admission:
             hint = "start the other machines, or check the network"
         else:
             hint = "start the other nodes, or run 'gossipcache node restart --forget-members'"
@@ -406,7 +401,7 @@ class PushPull:
             claimed = parse_unverified_address(record)
             if claimed in member.addresses:
                 return
-            other, opened = await self._rpc.request_address(
+            other, opened = await self.rpc.request_address(
                 member.address,
                 self._build_open_request(record),
                 SyncOpenResponse,
@@ -431,7 +426,7 @@ class PushPull:
         return self._core
 
     async def _handle_sync_open(self, peer: Peer, message: SyncOpenRequest) -> SyncOpenResponse:
-        if message.cluster_id != self._trust.cluster.cluster_id:
+        if message.cluster_id != self.trust.cluster.cluster_id:
             raise NotPermitted("nodes belong to different clusters")
         if message.record.signer != peer.node_id:
             raise ProtocolError("member record was not signed by its sender")
@@ -440,7 +435,7 @@ class PushPull:
         await self._check_duplicate_key(peer, message.record)
         self._merge(peer.node_id, [message.record], ())
         return push_pull_codec.build_open_response(
-            self._running_core.state, message, self._trust.digest
+            self._running_core.state, message, self.trust.digest
         )
 
     async def _handle_sync_range(self, _peer: Peer, message: SyncRangeRequest) -> SyncRangeResponse:

@@ -6,6 +6,7 @@ import logging
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 
@@ -176,53 +177,44 @@ class DatagramTransport:
         return None
 
 
+@dataclass
 class MembershipService:
     """This node's view of the cluster: members, their states, and the ring of schedulers.
 
-    Args:
+    Attributes:
         trust: Decides which roles each member is granted.
         admission: Proof of this node's own roles.
         on_policy_digest: Called during a push/pull with the other node and its policy digest.
         verify_limiter: Limits the signature verifications that each sender can cause.
     """
 
-    def __init__(
-        self,
-        env: Env,
-        config: NodeConfig,
-        identity: Identity,
-        trust: TrustStore,
-        security: TransportSecurity,
-        rpc: RpcTransport,
-        metrics: Metrics,
-        admission: bytes = b"",
-        on_policy_digest: Callable[[NodeId, int], Awaitable[None]] | None = None,
-        verify_limiter: PerSourceRateLimiter | None = None,
-    ) -> None:
-        self._verify_limiter = verify_limiter
-        self._trust = trust
-        trust.is_member = lambda node: self.get_member(node) is not None
-        self._admission = admission
-        self._env = env
-        self._config = config
-        self._identity = identity
-        self._security = security
-        self._rpc = rpc
-        self._metrics = metrics
+    env: Env
+    config: NodeConfig
+    identity: Identity
+    trust: TrustStore
+    security: TransportSecurity
+    rpc: RpcTransport
+    metrics: Metrics
+    admission: bytes = b""
+    on_policy_digest: Callable[[NodeId, int], Awaitable[None]] | None = None
+    verify_limiter: PerSourceRateLimiter | None = None
+
+    def __post_init__(self) -> None:
+        self.trust.is_member = lambda node: self.get_member(node) is not None
         self._core: SwimCore | None = None
-        self._background = BackgroundTasks(metrics)
-        self._transport = DatagramTransport(security, metrics)
+        self._background = BackgroundTasks(self.metrics)
+        self._transport = DatagramTransport(self.security, self.metrics)
         self._timer_scope = trio.CancelScope()
         """The scope in which the timer loop sleeps. Changing its deadline reschedules the loop."""
         self._ring_members: set[NodeId] = set()
-        self._roles = frozenset[str](config.roles)
+        self._roles = frozenset[str](self.config.roles)
         self._ring = Ring()
         self._is_ring_stale = False
         self._cached_members: tuple[Member, ...] | None = None
         self._cached_schedulers: list[NodeId] | None = None
         self._forgotten: set[NodeId] = set()
         self.absent = AbsentMembers()
-        self._signing_keys = trust.signing_keys
+        self._signing_keys = self.trust.signing_keys
         self.revoked: dict[NodeId, Member] = {}
         """The members that this process has removed because they were revoked."""
         self.last_names: dict[NodeId, str] = {}
@@ -233,7 +225,12 @@ class MembershipService:
         self._outages: dict[NodeId, tuple[float, MemberState]] = {}
         """For each member that we saw go down, the Trio time of its last change, and its state."""
         self._push_pull = PushPull(
-            trust, rpc, metrics, on_policy_digest, self._apply_effects, env.network
+            self.trust,
+            self.rpc,
+            self.metrics,
+            self.on_policy_digest,
+            self._apply_effects,
+            self.env.network,
         )
         self.version = 0
         """Incremented whenever the member list changes."""
@@ -241,8 +238,8 @@ class MembershipService:
         """Set after the first successful push/pull, or immediately if there is nobody to join."""
         self.join_attempted = self._push_pull.join_attempted
         """Set once this node has joined, or the initial attempts have all failed."""
-        rpc.register_handler(TcpPingRequest, self._handle_tcp_ping)
-        rpc.register_handler(LeaseRenewalRequest, self._handle_lease_renewal)
+        self.rpc.register_handler(TcpPingRequest, self._handle_tcp_ping)
+        self.rpc.register_handler(LeaseRenewalRequest, self._handle_lease_renewal)
 
     async def run(
         self,
@@ -264,51 +261,51 @@ class MembershipService:
             alternate_hosts: The other hosts at which this node listens on the same port.
         """
         profile = MemberProfile(
-            self._trust.cluster.cluster_id,
-            self._config.name,
+            self.trust.cluster.cluster_id,
+            self.config.name,
             advertise or Address("localhost", 0),
             self._roles,
-            self._admission,
-            self._config.zone,
+            self.admission,
+            self.config.zone,
             alternate_hosts,
-            build=self._config.build,
+            build=self.config.build,
         )
-        seeds = self._config.join if datagrams is not None else ()
+        seeds = self.config.join if datagrams is not None else ()
         core = self._core = SwimCore(
-            self._config.swim,
-            self._identity,
+            self.config.swim,
+            self.identity,
             profile,
             verifier=GossipVerifier(
-                self._trust.cluster.cluster_id,
-                authorize_roles=self._trust.authorize_member
-                if self._trust.cluster.requires_admission
+                self.trust.cluster.cluster_id,
+                authorize_roles=self.trust.authorize_member
+                if self.trust.cluster.requires_admission
                 else None,
             ),
-            metrics=self._metrics,
-            rng=self._env.rng,
+            metrics=self.metrics,
+            rng=self.env.rng,
             now=trio.current_time(),
-            incarnation=compute_boot_incarnation(self._env.wall_time()),
+            incarnation=compute_boot_incarnation(self.env.wall_time()),
             seeds=seeds,
             saved_members=saved.listed,
-            is_authenticated=self._trust.cluster.requires_admission,
-            verify_limiter=self._verify_limiter,
+            is_authenticated=self.trust.cluster.requires_admission,
+            verify_limiter=self.verify_limiter,
         )
         self._transport.datagrams = datagrams
         self.last_names = {each.node_id: each.name for each in saved.listed}
-        if self._trust.cluster.requires_admission:  # Otherwise a redial could merge two clusters.
+        if self.trust.cluster.requires_admission:  # Otherwise a redial could merge two clusters.
             self.absent = AbsentMembers(saved.last_seen)
         self._on_member_changed(core.me)
         self._push_pull.start(core, seeds, saved.listed)
         async with self._background.open() as nursery:
             try:
                 timer_loop = partial(self._timer_loop, core)
-                nursery.start_soon(supervise, self._metrics, "membership timer loop", timer_loop)
+                nursery.start_soon(supervise, self.metrics, "membership timer loop", timer_loop)
                 if datagrams is not None:
                     receive_loop = partial(self._receive_loop, core, datagrams)
-                    nursery.start_soon(supervise, self._metrics, "UDP receive loop", receive_loop)
-                    nursery.start_soon(supervise, self._metrics, "join loop", self._finish_join)
+                    nursery.start_soon(supervise, self.metrics, "UDP receive loop", receive_loop)
+                    nursery.start_soon(supervise, self.metrics, "join loop", self._finish_join)
                     redial_loop = partial(self._redial_loop, core)
-                    nursery.start_soon(supervise, self._metrics, "redial loop", redial_loop)
+                    nursery.start_soon(supervise, self.metrics, "redial loop", redial_loop)
                 task_status.started()
                 await trio.sleep_forever()
             finally:
@@ -341,15 +338,15 @@ class MembershipService:
     def reauthorize_members(self) -> None:
         """Recheck every member's roles after a policy change, and remove revoked nodes."""
         if self._core is not None:
-            is_revoked = self._trust.is_node_revoked
-            others = (m for m in self.members() if m.node_id != self._identity.node_id)
+            is_revoked = self.trust.is_node_revoked
+            others = (m for m in self.members() if m.node_id != self.identity.node_id)
             known = (*self.revoked.values(), *others)
             self.revoked = {m.node_id: m for m in known if is_revoked(m.node_id)}
             self._apply_effects(self._core.reauthorize_members(trio.current_time()))
-        if self._signing_keys != self._trust.signing_keys:
+        if self._signing_keys != self.trust.signing_keys:
             # Only a recovery takes trust away. It does so from all that it has not readmitted.
-            self._signing_keys = self._trust.signing_keys
-            trusted = [each for each in self.absent if self._trust.is_trusted(each.node_id)]
+            self._signing_keys = self.trust.signing_keys
+            trusted = [each for each in self.absent if self.trust.is_trusted(each.node_id)]
             self.absent = AbsentMembers(trusted)
             self._notify_changed()
 
@@ -360,7 +357,7 @@ class MembershipService:
 
     def update_admission(self, admission: bytes) -> None:
         """Announce this node's renewed admission to the cluster."""
-        self._admission = admission
+        self.admission = admission
         self._update_profile(admission=admission)
 
     def update_disk_fault(self, fault: DiskFault) -> None:
@@ -447,11 +444,11 @@ class MembershipService:
 
     def is_incompatible(self, node_id: NodeId) -> bool:
         """Return whether the member runs, but has no protocol version in common with this node."""
-        return self._security.is_incompatible(node_id)
+        return self.security.is_incompatible(node_id)
 
     def iter_trusted_machines(self, nodes: Iterable[NodeId]) -> Iterator[NodeId]:
         """Yield the first trusted node of each machine among `nodes`."""
-        members = map(self.get_member, filter(self._trust.is_trusted, nodes))
+        members = map(self.get_member, filter(self.trust.is_trusted, nodes))
         for member in iter_one_per_machine(filter(None, members)):
             yield member.node_id
 
@@ -501,7 +498,7 @@ class MembershipService:
         For a scheduler, which holds no lease, these are its successors on the ring. The list is
         empty in a loopback cluster, where there are no firewalls to traverse.
         """
-        if not self._trust.cluster.requires_admission:
+        if not self.trust.cluster.requires_admission:
             return []
         member = self.get_member(node_id)
         if self._core is None or member is None or member.is_scheduler:
@@ -532,12 +529,12 @@ class MembershipService:
             )
         if member.address.port == 0:
             return ()
-        host = self._rpc.get_remote_host(node_id)
+        host = self.rpc.get_remote_host(node_id)
         return tuple(sorted(member.addresses, key=lambda address: address.host != host))
 
     async def wait_for_addresses(self, node_id: NodeId) -> None:
         """Wait until a member's addresses are known, for at most `JOIN_PROPAGATION_INTERVALS`."""
-        with trio.move_on_after(JOIN_PROPAGATION_INTERVALS * self._config.swim.probe_interval_s):
+        with trio.move_on_after(JOIN_PROPAGATION_INTERVALS * self.config.swim.probe_interval_s):
             while not self.list_addresses(node_id):
                 await self.wait_for_change(self.version)
 
@@ -567,7 +564,7 @@ class MembershipService:
         if self._core is None:
             return SavedMembers()
         saved = select_members_to_save(
-            self._identity.node_id, self._core.table, self._core.anti_entropy.unseen_saved_members
+            self.identity.node_id, self._core.table, self._core.anti_entropy.unseen_saved_members
         )
         listed = tuple(member for member in saved if not self.is_forgotten(member.node_id))
         live = [member for member in listed if self.is_alive(member.node_id)]
@@ -579,9 +576,9 @@ class MembershipService:
 
     def _is_worth_redialing(self, node_id: NodeId) -> bool:
         """Return whether a member is trusted, and so may be a scheduler when it is back."""
-        if not self._trust.cluster.requires_admission or node_id == self._identity.node_id:
+        if not self.trust.cluster.requires_admission or node_id == self.identity.node_id:
             return False
-        return self._trust.is_trusted(node_id)
+        return self.trust.is_trusted(node_id)
 
     def on_connection_refused(self, node_id: NodeId) -> None:
         """Report a refused or reset connection, which suggests that the node has crashed."""
@@ -635,7 +632,7 @@ class MembershipService:
         member = None if key is None else self.get_member(derive_node_id(key))
         if member is None or address != member.address:
             return address
-        host = self._rpc.get_remote_host(member.node_id)
+        host = self.rpc.get_remote_host(member.node_id)
         if host is None or host == address.host:
             return address
         connected = Address(host, address.port)
@@ -661,7 +658,7 @@ class MembershipService:
             self._down_since.pop(member.node_id, None)
             self.absent.discard(member.node_id)
         elif member.node_id not in self._forgotten:
-            self._down_since.setdefault(member.node_id, self._env.wall_time())
+            self._down_since.setdefault(member.node_id, self.env.wall_time())
             if self._is_worth_redialing(member.node_id):
                 self.absent.add(member.to_saved())
         # A suspicion is no return: `forget` can arrive before the gossip about the member's death.
@@ -688,20 +685,20 @@ class MembershipService:
         """Join through a member that contacted us first, because we never dial a live seed."""
         await self.join_attempted.wait()
         while not self.joined.is_set():
-            me = self._identity.node_id
+            me = self.identity.node_id
             others = [m.node_id for m in self.members() if m.is_live and m.node_id != me]
             if others:
-                await self._push_pull.sync_with_member(self._env.rng.choice(others))
-            await trio.sleep(self._config.swim.probe_interval_s)
+                await self._push_pull.sync_with_member(self.env.rng.choice(others))
+            await trio.sleep(self.config.swim.probe_interval_s)
 
     async def _redial_loop(self, core: SwimCore) -> None:
         await self.join_attempted.wait()
         while True:
             # A peer leaves this to its schedulers, if it has any.
             if core.me.is_scheduler or core.table.live_count == 1 or self.is_isolated:
-                for address in self.absent.choose_addresses(core.table, self._env.rng):
+                for address in self.absent.choose_addresses(core.table, self.env.rng):
                     self._start_background_task(self._push_pull.redial, address)
-            await trio.sleep(REDIAL_PERIOD_INTERVALS * self._config.swim.probe_interval_s)
+            await trio.sleep(REDIAL_PERIOD_INTERVALS * self.config.swim.probe_interval_s)
 
     async def _receive_loop(self, core: SwimCore, datagrams: DatagramSocket) -> None:
         while True:
@@ -711,7 +708,7 @@ class MembershipService:
                 self._apply_effects(core.on_port_unreachable(refusal.address, trio.current_time()))
             else:
                 # A bug triggered by one datagram must not take down the loop.
-                with log_errors(self._metrics, f"handling datagram from {source}"):
+                with log_errors(self.metrics, f"handling datagram from {source}"):
                     self._apply_effects(core.handle_datagram(message, source, trio.current_time()))
 
     # Datagrams for other services
@@ -738,7 +735,7 @@ class MembershipService:
     async def _send_tcp_ping(self, node: NodeId) -> None:
         sent_at = trio.current_time()
         try:
-            response = await self._rpc.request(
+            response = await self.rpc.request(
                 node, TcpPingRequest(), TcpPingResponse, MAX_ACK_DELAY_S
             )
         except GossipcacheError:
@@ -751,7 +748,7 @@ class MembershipService:
         core = self._core
         assert core is not None
         try:
-            response = await self._rpc.request(
+            response = await self.rpc.request(
                 node, core.build_lease_request(), LeaseRenewalResponse, RPC_TIMEOUT_S
             )
         except GossipcacheError as error:

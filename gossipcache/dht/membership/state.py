@@ -10,7 +10,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 from collections.abc import Callable, Iterable
-from dataclasses import replace
+from dataclasses import InitVar, dataclass, replace
 from math import inf
 from typing import Any
 
@@ -50,34 +50,25 @@ _PARTITION_HEAL_FANOUT = 12
 """The expected number of members that sync with a dead member after it recovers."""
 
 
+@dataclass
 class MembershipState:
     """The member table and the rules for updating it.
 
     Owns the timers `("suspicion", node)`, `("forget", node)`, "heal" and "refute".
     """
 
-    def __init__(
-        self,
-        config: SwimConfig,
-        identity: Identity,
-        profile: MemberProfile,
-        verifier: GossipVerifier,
-        timers: TimerHeap,
-        health: LocalHealth,
-        metrics: Metrics,
-        rng: random.Random,
-        emit: Callable[[SwimEffect], None],
-        incarnation: int,
-    ) -> None:
-        self._config = config
-        self._identity = identity
-        self._profile = profile
-        self._verifier = verifier
-        self._timers = timers
-        self._health = health
-        self._metrics = metrics
-        self._rng = rng
-        self._emit = emit
+    config: SwimConfig
+    identity: Identity
+    profile: MemberProfile
+    verifier: GossipVerifier
+    timers: TimerHeap
+    health: LocalHealth
+    metrics: Metrics
+    rng: random.Random
+    emit: Callable[[SwimEffect], None]
+    incarnation: InitVar[int]
+
+    def __post_init__(self, incarnation: int) -> None:
         self._suspicions: dict[NodeId, Suspicion] = {}
         self._members_per_invite: Counter[bytes] = Counter()
         self._next_key_check_at = -inf
@@ -91,7 +82,10 @@ class MembershipState:
         self.on_final_probe: Callable[[Member, float], None] = lambda _member, _now: None
         """Called to probe a suspect one last time before it is declared dead."""
         self.table = MemberTable(
-            verifier.authorize_self(profile.sign_record(identity, incarnation, "joining")), rng
+            self.verifier.authorize_self(
+                self.profile.sign_record(self.identity, incarnation, "joining")
+            ),
+            self.rng,
         )
         self.queue = BroadcastQueue()
         self.queue.add_record(self.me.node_id, self.me.record)
@@ -117,7 +111,7 @@ class MembershipState:
         current = self.table.get(node)
         if current is not None and current.record == record:
             return
-        member = self._verifier.verify_record(record)
+        member = self.verifier.verify_record(record)
         if node == self.me.node_id:
             self._probe_for_duplicate_key(member, now)
             if member.incarnation >= self.me.incarnation:
@@ -130,9 +124,9 @@ class MembershipState:
         if current is not None and member.incarnation <= current.incarnation:
             return
         try:
-            member = self._verifier.authorize(member)
+            member = self.verifier.authorize(member)
         except NotPermitted:
-            self._metrics.members_unauthorized.inc()
+            self.metrics.members_unauthorized.inc()
             return
         if current is None:
             self._add_member(member, now, rebroadcast)
@@ -147,7 +141,7 @@ class MembershipState:
         is_later = member.incarnation >= self.me.incarnation
         if is_later and member.address != self.me.address and now >= self._next_key_check_at:
             self._next_key_check_at = now + _DUPLICATE_KEY_CHECK_INTERVAL_S
-            self._emit(StartJoin(member.address))
+            self.emit(StartJoin(member.address))
 
     def apply_accusation(self, accusation: Accusation, now: float) -> None:
         """Count an accusation against another member, or refute one against this node.
@@ -172,11 +166,11 @@ class MembershipState:
             return
         if not accuser_member.is_scheduler:
             return  # Peer identities are cheap, so their accusations would allow a Sybil attack.
-        self._verifier.verify_accusation(accusation, accuser_member.public_key)
+        self.verifier.verify_accusation(accusation, accuser_member.public_key)
         if current is self.me:
             if self._last_accused_incarnation != current.incarnation:
                 self._last_accused_incarnation = current.incarnation
-                self._health.record_failure()
+                self.health.record_failure()
             self._schedule_refutation(now)
         else:
             self._add_accusation(current, accusation, now)
@@ -186,7 +180,7 @@ class MembershipState:
         if now >= self._next_refutation_at:
             self.refute(now)
         else:
-            self._timers.set("refute", self._next_refutation_at)
+            self.timers.set("refute", self._next_refutation_at)
 
     def refute(self, now: float) -> None:
         """Publish a record whose incarnation supersedes every claim about this node."""
@@ -198,8 +192,8 @@ class MembershipState:
             incarnation = next_boot_incarnation(self._max_foreign_incarnation)
         if incarnation > MAX_INCARNATION:
             return
-        self._next_refutation_at = now + GOSSIP_PERIOD_INTERVALS * self._config.probe_interval_s
-        self._metrics.gossip_refutations.inc()
+        self._next_refutation_at = now + GOSSIP_PERIOD_INTERVALS * self.config.probe_interval_s
+        self.metrics.gossip_refutations.inc()
         self._publish_own_record(incarnation, me.phase)
 
     def find_refuting_records(self, accusations: Iterable[Accusation]) -> tuple[Signed, ...]:
@@ -239,7 +233,7 @@ class MembershipState:
         The suspicion itself remains, because only the node's refutation can clear it.
         """
         suspicion = self._suspicions.get(node)
-        if suspicion is not None and ("suspicion", node) in self._timers:
+        if suspicion is not None and ("suspicion", node) in self.timers:
             suspicion.restart_timeout(now)
             self._set_suspicion_timer(node, suspicion)
 
@@ -266,9 +260,9 @@ class MembershipState:
             self.queue.add_accusation(accusation)
         if suspicion.has_death_quorum(self.me.node_id):
             self.queue.discard_suspicions(node)
-        self._timers.cancel(("suspicion", node))
+        self.timers.cancel(("suspicion", node))
         self._store_member(current.with_state("dead"))
-        self._timers.set(("forget", node), now + self._config.dead_member_ttl_s)
+        self.timers.set(("forget", node), now + self.config.dead_member_ttl_s)
 
     def reap_member(self, node: NodeId) -> None:
         """Remove a dead or departed member from the table."""
@@ -277,16 +271,16 @@ class MembershipState:
         assert current is not None
         self._members_per_invite[current.invite] -= 1
         self.table.remove(node)
-        self._emit(MemberReaped(node))
+        self.emit(MemberReaped(node))
 
     def reauthorize_members(self) -> None:
         """Recheck every member's roles after a policy change, and remove revoked nodes."""
         for current in list(self.table):
             try:
                 if current.node_id == self.me.node_id:
-                    authorized = self._verifier.authorize_self(current)
+                    authorized = self.verifier.authorize_self(current)
                 else:
-                    authorized = self._verifier.authorize(current)
+                    authorized = self.verifier.authorize(current)
             except NotPermitted:
                 self._remove_revoked(current)
                 continue
@@ -295,8 +289,8 @@ class MembershipState:
 
     def _remove_revoked(self, current: Member) -> None:
         node = current.node_id
-        self._timers.cancel(("suspicion", node))
-        self._timers.cancel(("forget", node))
+        self.timers.cancel(("suspicion", node))
+        self.timers.cancel(("forget", node))
         self.queue.discard(node)
         if current.is_live:
             self._store_member(current.with_state("left"))
@@ -304,7 +298,7 @@ class MembershipState:
 
     def update_profile(self, phase: MemberPhase, **changes: Any) -> None:
         """Publish a new record in `phase`, with other values for fields of `MemberProfile`."""
-        self._profile = replace(self._profile, **changes)
+        self.profile = replace(self.profile, **changes)
         self.set_phase(phase)
 
     def set_phase(self, phase: MemberPhase) -> None:
@@ -327,7 +321,7 @@ class MembershipState:
             >= _MAX_MEMBER_FRACTION_PER_INVITE * max_members
         )
         if is_invite_full or len(self.table) >= max_members:
-            self._metrics.members_over_limit.inc()
+            self.metrics.members_over_limit.inc()
             return
         self._store_member(member)
         self.table.add_probe_target(member.node_id)
@@ -339,16 +333,16 @@ class MembershipState:
     ) -> None:
         node = member.node_id
         self._suspicions.pop(node, None)
-        self._timers.cancel(("suspicion", node))
+        self.timers.cancel(("suspicion", node))
         self._store_member(member)
         if rebroadcast:
             self.queue.add_record(node, member.record)
         else:
             self.queue.discard(node)
         if not member.is_live:
-            self._timers.set(("forget", node), now + self._config.dead_member_ttl_s)
+            self.timers.set(("forget", node), now + self.config.dead_member_ttl_s)
             return
-        self._timers.cancel(("forget", node))
+        self.timers.cancel(("forget", node))
         if not current.is_live:
             self.table.add_probe_target(node)
             self._sync_with_revived_member(current, now)
@@ -359,19 +353,19 @@ class MembershipState:
         The probability grows with the number of dead members. After a single failure a few syncs
         suffice, because gossip spreads the new record.
         """
-        if current.state != "dead" or "heal" in self._timers or not self.me.is_scheduler:
+        if current.state != "dead" or "heal" in self.timers or not self.me.is_scheduler:
             return
         probability = _PARTITION_HEAL_FANOUT * (1 + self.table.dead_count) / self.table.live_count
-        if probability >= 1 or self._rng.random() < probability:
-            self._timers.set("heal", now + self._config.probe_interval_s)
-            self._emit(StartPushPull(current.node_id))
+        if probability >= 1 or self.rng.random() < probability:
+            self.timers.set("heal", now + self.config.probe_interval_s)
+            self.emit(StartPushPull(current.node_id))
 
     def _add_accusation(self, current: Member, accusation: Accusation, now: float) -> None:
         node = current.node_id
         suspicion = self._suspicions.get(node)
         is_new = suspicion is None
         if suspicion is None:
-            suspicion = Suspicion(self._config, self.table.live_count, now)
+            suspicion = Suspicion(self.config, self.table.live_count, now)
             self._suspicions[node] = suspicion
         suspicion.add(accusation)
         self.queue.add_accusation(accusation)
@@ -387,17 +381,17 @@ class MembershipState:
             self.on_remote_suspicion(current.with_state("suspect"), now)
 
     def _set_suspicion_timer(self, node: NodeId, suspicion: Suspicion) -> None:
-        self._timers.set(("suspicion", node), suspicion.next_timeout(self.me.node_id))
+        self.timers.set(("suspicion", node), suspicion.next_timeout(self.me.node_id))
 
     def _sign_accusation(self, current: Member, verdict: Verdict) -> Accusation:
         return sign_accusation(
-            self._identity, self._profile.cluster_id, current.node_id, current.incarnation, verdict
+            self.identity, self.profile.cluster_id, current.node_id, current.incarnation, verdict
         )
 
     def _publish_own_record(self, incarnation: int, phase: MemberPhase) -> None:
         self._store_member(
-            self._verifier.authorize_self(
-                self._profile.sign_record(self._identity, incarnation, phase)
+            self.verifier.authorize_self(
+                self.profile.sign_record(self.identity, incarnation, phase)
             )
         )
         self.queue.add_record(self.me.node_id, self.me.record)
@@ -408,4 +402,4 @@ class MembershipState:
             self._members_per_invite[current.invite] -= 1
         self._members_per_invite[member.invite] += 1
         self.table.put(member)
-        self._emit(MemberChanged(member))
+        self.emit(MemberChanged(member))
