@@ -183,26 +183,19 @@ class LocalReplicaStatus(Protocol):
     async def wait_synced(self) -> None: ...
 
 
+@dataclass
 class RecordClient:
     """A node's interface to the task records."""
 
-    def __init__(
-        self,
-        env: Env,
-        config: RecordConfig,
-        me: NodeId,
-        rpc: RpcTransport,
-        directory: SchedulerDirectory,
-        permissions: WritePermissions,
-        local_replica: LocalReplicaStatus,
-    ) -> None:
-        self._env = env
-        self._config = config
-        self._me = me
-        self._rpc = rpc
-        self._directory = directory
-        self._permissions = permissions
-        self._local_replica = local_replica
+    env: Env
+    config: RecordConfig
+    me: NodeId
+    rpc: RpcTransport
+    directory: SchedulerDirectory
+    permissions: WritePermissions
+    local_replica: LocalReplicaStatus
+
+    def __post_init__(self) -> None:
         self._ring_changed = Notifier()
         """Set when schedulers join or leave, which may give a record a new owner."""
         self._schedulers: tuple[NodeId, ...] = ()
@@ -210,7 +203,7 @@ class RecordClient:
         """The scopes of the requests in progress. Unlike a set, this has a reproducible order."""
         self._cache: LRUCache[TaskId, ReachableRead] = LRUCache(RECORD_CACHE_SIZE)
         """Recently read records."""
-        self.clock = ClusterClock(env.wall_time, trio.lowlevel.current_clock().current_time)
+        self.clock = ClusterClock(self.env.wall_time, trio.lowlevel.current_clock().current_time)
         """The cluster time, updated by every read."""
         self._watch_count = 0
         self._round_trips = RoundTripEstimator()
@@ -221,7 +214,7 @@ class RecordClient:
     @property
     def epoch_counter(self) -> int:
         """The number of the latest epoch that this node knows of, or 0."""
-        return get_epoch_counter(self._local_replica.ring.epoch or self.epoch)
+        return get_epoch_counter(self.local_replica.ring.epoch or self.epoch)
 
     @property
     def short_timeout_s(self) -> float:
@@ -229,7 +222,7 @@ class RecordClient:
 
         It is longer while a scheduler is slow, because that may be part of the quorum.
         """
-        return self._rpc.round_trips.extend(self._config.request_timeout_s, *self._schedulers)
+        return self.rpc.round_trips.extend(self.config.request_timeout_s, *self._schedulers)
 
     def expire_epoch(self) -> None:
         """Accept lower epochs again, because the schedulers of the latest one may be excluded."""
@@ -242,7 +235,7 @@ class RecordClient:
 
     def on_members_changed(self) -> None:
         """Restart the watches, whose owners may have changed, and requests that may be stuck."""
-        before, self._schedulers = self._schedulers, tuple(self._directory.ring().members)
+        before, self._schedulers = self._schedulers, tuple(self.directory.ring().members)
         if not set(before).issubset(self._schedulers):
             # A coordinator would keep waiting for the lost scheduler, and keep retrying. If it is
             # asked again, it says at once which records are degraded.
@@ -254,7 +247,7 @@ class RecordClient:
     def write_quorum(self) -> int:
         """The minimum number of schedulers on which a committed write is durable."""
         # Prefer the agreed ring, because the member list lags behind it.
-        members = self._local_replica.ring.members or self._directory.ring().members
+        members = self.local_replica.ring.members or self.directory.ring().members
         return quorum_size(members[:RECORD_REPLICAS])
 
     # Reading
@@ -297,7 +290,7 @@ class RecordClient:
         response = await self._send_hedged(
             ReadRecordsRequest(task_ids=batch), ReadRecordsResponse, deadline
         )
-        local_s, round_trip_s = self._env.wall_time(), trio.current_time() - sent_at
+        local_s, round_trip_s = self.env.wall_time(), trio.current_time() - sent_at
         self.clock.update(
             estimate_remote_time(response.wall_s, local_s, round_trip_s),
             estimate_remote_time(response.latest_wall_s, local_s, round_trip_s),
@@ -323,7 +316,7 @@ class RecordClient:
         async def peek(node: NodeId, batch: list[TaskId]) -> None:
             while batch:
                 request = PeekRecordsRequest(task_ids=tuple(batch))
-                response = await self._rpc.request(
+                response = await self.rpc.request(
                     node, request, PeekRecordsResponse, PEEK_TIMEOUT_S
                 )
                 for task_id, item in zip(batch, response.records, strict=False):
@@ -340,7 +333,7 @@ class RecordClient:
         records = [record for record in (*decoded, self.get_cached(task_id)) if record]
         if not records:
             return Degraded(None, is_vacant=any(item.epoch for item in peeked))
-        return Degraded(merge_records(self._permissions, records, self.clock.now()))
+        return Degraded(merge_records(self.permissions, records, self.clock.now()))
 
     async def offer(self, records: Mapping[TaskId, TaskRecord]) -> set[TaskId]:
         """Offer the last write of degraded records, and return those that a scheduler accepted."""
@@ -350,7 +343,7 @@ class RecordClient:
             offers = [_build_offer(records[task_id]) for task_id in task_ids]
             for batch in split_into_messages(offers, _estimate_offer_size):
                 request = OfferRecordsRequest(offers=tuple(batch))
-                response = await self._rpc.request(
+                response = await self.rpc.request(
                     node, request, OfferRecordsResponse, PEEK_TIMEOUT_S
                 )
                 accepted.update(response.accepted)
@@ -392,7 +385,7 @@ class RecordClient:
 
     async def sync_clock(self, timeout_s: float) -> None:
         """Update `clock` by reading an arbitrary record. Raises `TimedOut`."""
-        await self.read(derive_task_id(self._me.hex(), ""), timeout_s=timeout_s)
+        await self.read(derive_task_id(self.me.hex(), ""), timeout_s=timeout_s)
 
     def _update_cache(self, task_id: TaskId, read: ReachableRead) -> None:
         self._cache.pop(task_id, None)
@@ -415,12 +408,12 @@ class RecordClient:
             self._watch_count -= 1
 
     async def _long_poll_owner(self, message: WatchRecordRequest) -> None:
-        timeout_s = LONG_POLL_TIMEOUT_S + self._config.request_timeout_s
+        timeout_s = LONG_POLL_TIMEOUT_S + self.config.request_timeout_s
 
         async def long_poll() -> None:
-            for owner in self._directory.ring().replicas(message.task_id, 1):
+            for owner in self.directory.ring().replicas(message.task_id, 1):
                 with suppress(GossipcacheError):
-                    await self._rpc.request(owner, message, WatchRecordResponse, timeout_s)
+                    await self.rpc.request(owner, message, WatchRecordResponse, timeout_s)
             nursery.cancel_scope.cancel()
 
         async with trio.open_nursery() as nursery:
@@ -444,8 +437,8 @@ class RecordClient:
         if after is None:
             # We may be the only scheduler and still be loading our records.
             with trio.move_on_after(INITIAL_SYNC_TIMEOUT_S):
-                await self._local_replica.wait_synced()
-        schedulers = self._directory.ring().members or tuple(self._directory.schedulers())
+                await self.local_replica.wait_synced()
+        schedulers = self.directory.ring().members or tuple(self.directory.schedulers())
         responses = await self._fetch_pages_once_loaded(
             schedulers, ListTasksRequest(prefix=prefix, after=after)
         )
@@ -474,7 +467,7 @@ class RecordClient:
         self, schedulers: Sequence[NodeId], message: ListTasksRequest
     ) -> dict[NodeId, ListTasksResponse]:
         while True:
-            was_loading = self._local_replica.is_loading
+            was_loading = self.local_replica.is_loading
             responses = await self._fetch_pages_from_schedulers(schedulers, message)
             if responses:
                 return responses
@@ -499,8 +492,8 @@ class RecordClient:
         async def fetch_page(node: NodeId) -> None:
             while True:
                 try:
-                    response = await self._rpc.request(
-                        node, message, ListTasksResponse, self._config.request_timeout_s
+                    response = await self.rpc.request(
+                        node, message, ListTasksResponse, self.config.request_timeout_s
                     )
                 except (Busy, NotReady):
                     await trio.sleep(RETRY_INTERVAL_S)
@@ -600,7 +593,7 @@ class RecordClient:
 
     def _build_change(self, task_id: TaskId, **fields: Any) -> RecordChange:
         # A write whose ID another member could predict and use first would count as done.
-        write_id = self._env.entropy(WRITE_ID_BYTES)
+        write_id = self.env.entropy(WRITE_ID_BYTES)
         return RecordChange(task_id=task_id, write_id=write_id, **fields)
 
     def next_version(self, last: int | None = None) -> int:
@@ -723,7 +716,7 @@ class RecordClient:
     # Coordinator selection and hedging
 
     async def _sleep_before_retry(self, attempt: int, deadline: float) -> None:
-        delay_s = compute_backoff_s(attempt, self._env.rng)
+        delay_s = compute_backoff_s(attempt, self.env.rng)
         if trio.current_time() + delay_s >= deadline:
             raise make_quorum_timeout_error()
         await trio.sleep(delay_s)
@@ -751,7 +744,7 @@ class RecordClient:
         async def send_to(node: NodeId, request: ReadRecordsRequest | WriteRecordsRequest) -> None:
             sent_at = trio.current_time()
             try:
-                response = await self._rpc.request(node, request, response_type, inf)
+                response = await self.rpc.request(node, request, response_type, inf)
                 self._round_trips.record_response(sent_at)
                 if self._accept_epoch(response.epoch):
                     outcomes.append(response)
@@ -767,10 +760,10 @@ class RecordClient:
         async def wait_for_attempt(node: NodeId, nodes: Sequence[NodeId]) -> None:
             # Two coordinators preempt each other, so a slow link must not cause a hedge. Our own
             # replica waits for the others.
-            awaited = nodes if node == self._me else [node]
-            wait_s = self._rpc.round_trips.extend(delay_s, *awaited) if write_count else delay_s
+            awaited = nodes if node == self.me else [node]
+            wait_s = self.rpc.round_trips.extend(delay_s, *awaited) if write_count else delay_s
             while not await self._round_trips.wait(finished, trio.current_time(), wait_s):
-                if not (write_count > 1 and self._directory.is_alive(node)):
+                if not (write_count > 1 and self.directory.is_alive(node)):
                     return
 
         while not outcomes and trio.current_time() < deadline:
@@ -788,7 +781,7 @@ class RecordClient:
                             nursery.start_soon(send_to, node, request)
                             request = retry_request or request
                             await wait_for_attempt(node, nodes)
-                    await trio.sleep(compute_backoff_s(attempt, self._env.rng))
+                    await trio.sleep(compute_backoff_s(attempt, self.env.rng))
         if not outcomes:
             raise make_quorum_timeout_error()
         if isinstance(outcomes[0], GossipcacheError):
@@ -807,10 +800,10 @@ class RecordClient:
 
         Routing writes to the owner first serializes competing writers and avoids dueling proposers.
         """
-        replicas = filter(self._directory.is_alive, self._directory.ring().replicas(task_id))
-        local = [self._me] if self._local_replica.is_active else []
+        replicas = filter(self.directory.is_alive, self.directory.ring().replicas(task_id))
+        local = [self.me] if self.local_replica.is_active else []
         order = (*replicas, *local) if owner_first else (*local, *replicas)
-        return list(dict.fromkeys(order)) or list(self._directory.schedulers())[:RECORD_REPLICAS]
+        return list(dict.fromkeys(order)) or list(self.directory.schedulers())[:RECORD_REPLICAS]
 
 
 def _plan_hedging(request: ReadRecordsRequest | WriteRecordsRequest) -> tuple[TaskId, int, float]:

@@ -185,33 +185,26 @@ class RecordDependencies:
     """Called when the journal becomes unwritable, and with an empty string once it recovers."""
 
 
+@dataclass
 class RecordServer:
     """The service that runs a scheduler's acceptor and proposer, and handles their RPCs.
 
     Every node has one. While the node acts as a peer, it is inactive, and reports no records.
     """
 
-    def __init__(
-        self,
-        env: Env,
-        me: NodeId,
-        cluster_id: bytes,
-        rpc: RpcTransport,
-        metrics: Metrics,
-        dependencies: RecordDependencies,
-        journal_path: PurePath,
-    ) -> None:
-        self._env = env
-        self._me = me
-        self._cluster_id = cluster_id
-        self._rpc = rpc
-        self._metrics = metrics
-        self._dependencies = dependencies
+    env: Env
+    me: NodeId
+    cluster_id: bytes
+    rpc: RpcTransport
+    metrics: Metrics
+    dependencies: RecordDependencies
+    journal_path: PurePath
+
+    def __post_init__(self) -> None:
         self._offers = OfferTable()
         self._offers_expire_at = inf
         self._round_trips = RoundTripEstimator()
-        self._path = journal_path
-        self._background = BackgroundTasks(metrics)
+        self._background = BackgroundTasks(self.metrics)
         self._write_locks: WeakValueDictionary[Hashable, trio.Lock] = WeakValueDictionary()
         """Keyed by task ID, and by (sender, task ID). See `_lock_records`."""
         self._repair_queue: dict[TaskId, None] = {}
@@ -236,7 +229,7 @@ class RecordServer:
 
     def register_handlers(self) -> None:
         """Serve requests. If this node may become a scheduler, call this before it listens."""
-        rpc = self._rpc
+        rpc = self.rpc
         for message_type in _RESPONSE_TYPES:
             rpc.register_handler(message_type, self._handle_paxos_request)
         rpc.register_handler(ReadRecordsRequest, self._handle_read)
@@ -248,22 +241,26 @@ class RecordServer:
         rpc.register_handler(ListChangesRequest, self._handle_list_changes)
 
     def _reset_paxos_state(self) -> None:
-        self.acceptor = Acceptor(self._me)
+        self.acceptor = Acceptor(self.me)
         self._names = NameTable(self.acceptor, self._get_offer)
         self._log = WriteAheadLog(
-            self._env, self._path, self._metrics, self.acceptor, self._dependencies.on_disk_fault
+            self.env,
+            self.journal_path,
+            self.metrics,
+            self.acceptor,
+            self.dependencies.on_disk_fault,
         )
-        self._proposer = Proposer(self.acceptor, self, self._env.rng)
+        self._proposer = Proposer(self.acceptor, self, self.env.rng)
         self._unreported_changes: list[TaskId] = []
         """The transferred records and expired offers that have yet to be reported."""
         self._reconfigurer = Reconfigurer(
-            self._proposer, self._dependencies.view, on_transferred=self._unreported_changes.extend
+            self._proposer, self.dependencies.view, on_transferred=self._unreported_changes.extend
         )
 
     async def check_journal(self) -> None:
         """Raise an error for the user if this is a scheduler, and its journal is unreadable."""
         if self.is_active:
-            await self._env.workers.run(self._log.check_readable)
+            await self.env.workers.run(self._log.check_readable)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Load the journal and serve records until cancelled.
@@ -276,9 +273,9 @@ class RecordServer:
         try:
             self.is_loading = True
             await self._log.open()
-            is_alone = self.acceptor.ring.members == (self._me,)
+            is_alone = self.acceptor.ring.members == (self.me,)
             # On a first join, our own epoch must not compete with the cluster's.
-            if self._is_journal_void or (is_alone and self._dependencies.is_first_join()):
+            if self._is_journal_void or (is_alone and self.dependencies.is_first_join()):
                 self.acceptor.reset()
             self._is_journal_void = False
             await self._update_names()
@@ -291,7 +288,7 @@ class RecordServer:
                     ("journal watchdog", self._log.watchdog_loop),
                     ("journal probe loop", self._log.probe_loop),
                 ):
-                    nursery.start_soon(supervise, self._metrics, name, loop)
+                    nursery.start_soon(supervise, self.metrics, name, loop)
                 await trio.sleep_forever()
         finally:
             self.is_loading = False
@@ -300,7 +297,7 @@ class RecordServer:
     def set_active(self, is_active: bool) -> None:
         """Start or stop acting as a scheduler. Call this only outside `run`."""
         self.is_active = is_active
-        self._dependencies.on_disk_fault("")  # A peer has no journal.
+        self.dependencies.on_disk_fault("")  # A peer has no journal.
         self._synced = trio.Event()
 
     async def wait_synced(self) -> None:
@@ -339,7 +336,7 @@ class RecordServer:
     @property
     def is_needed(self) -> bool:
         """Whether the ring may store records on this node."""
-        return self.is_active and self._me in self._reconfigurer.list_needed_members()
+        return self.is_active and self.me in self._reconfigurer.list_needed_members()
 
     def list_offline_members(self) -> list[NodeId]:
         """Return the offline schedulers that the ring still needs."""
@@ -348,7 +345,7 @@ class RecordServer:
     def set_leaving(self, is_leaving: bool) -> None:
         """Start or stop handing this scheduler's records to the others."""
         if self.is_active:
-            self.acceptor.set_leaving(self._me, is_leaving)
+            self.acceptor.set_leaving(self.me, is_leaving)
             self.trigger_reconfiguration()
 
     async def leave_ring(self) -> None:
@@ -385,18 +382,18 @@ class RecordServer:
         responses: ResponsesByNode = {}
         outstanding = len(messages)
         sent_at, progress = trio.current_time(), trio.Event()
-        timeout_s = self._rpc.round_trips.extend(MIN_PAXOS_TIMEOUT_S, *messages)
+        timeout_s = self.rpc.round_trips.extend(MIN_PAXOS_TIMEOUT_S, *messages)
 
         async def send_to(node: NodeId, message: Message, finished: trio.Event) -> None:
             nonlocal outstanding
             try:
                 message_type = _RESPONSE_TYPES[type(message)]
-                responses[node] = response = await self._rpc.request(
+                responses[node] = response = await self.rpc.request(
                     node, message, message_type, MAX_ROUND_TRIP_S
                 )
                 self._round_trips.record_response(sent_at)
                 if isinstance(response, PaxosResponse):
-                    now, local_s = trio.current_time(), self._env.wall_time()
+                    now, local_s = trio.current_time(), self.env.wall_time()
                     wall_s = estimate_remote_time(response.wall_s, local_s, now - sent_at)
                     self._clock_samples[node] = now, wall_s
             except (GossipcacheError, OSError):
@@ -446,7 +443,7 @@ class RecordServer:
         is_own_promise = (
             isinstance(message, PaxosPrepareRequest)
             and message.ring == self.acceptor.ring
-            and message.ring.members == (peer.node_id,) == (self._me,)
+            and message.ring.members == (peer.node_id,) == (self.me,)
         )
         may_skip_log = is_own_promise and self._log.is_idle
         response = self.acceptor.handle_request(message, peer.node_id)
@@ -458,11 +455,11 @@ class RecordServer:
             self._wake_watches(key)
             if self.acceptor.get_register(key).value != old.value:
                 self._offers.remove(key)  # It must not hide this write in the next outage.
-                self._dependencies.on_changed(key)
+                self.dependencies.on_changed(key)
         if known != self._snapshot_ring_state():
             self.trigger_reconfiguration()
         if isinstance(response, PaxosResponse):
-            return replace(response, wall_s=int(self._env.wall_time()))
+            return replace(response, wall_s=int(self.env.wall_time()))
         return response
 
     def _snapshot_ring_state(self) -> object:
@@ -486,16 +483,16 @@ class RecordServer:
         while True:
             self._wakeup = wakeup = trio.Event()
             ring = self.acceptor.ring
-            await self._reconfigurer.step(self._env.wall_time())
+            await self._reconfigurer.step(self.env.wall_time())
             await self._log.commit()
             state = self.acceptor.state
             if reset_count != self.acceptor.reset_count:
                 reset_count = self.acceptor.reset_count
-                self._dependencies.on_reset()
+                self.dependencies.on_reset()
             is_degraded = self._reconfigurer.is_degraded()
             _log_ring_change(epoch, state.ring.epoch, was_degraded, is_degraded)
             epoch, was_degraded = state.ring.epoch or epoch, is_degraded
-            if is_degraded or (self._me in state.ring.members and state.is_ready):
+            if is_degraded or (self.me in state.ring.members and state.is_ready):
                 self._synced.set()
             await self._report_changes()
             if not has_caught_up and self._reconfigurer.is_stable:
@@ -517,7 +514,7 @@ class RecordServer:
 
     async def _report_changes(self) -> None:
         while self._unreported_changes:
-            self._dependencies.on_changed(self._unreported_changes.pop())
+            self.dependencies.on_changed(self._unreported_changes.pop())
             if not len(self._unreported_changes) % REPORT_BATCH_SIZE:
                 await trio.lowlevel.checkpoint()  # Each call may decode a record.
 
@@ -552,7 +549,7 @@ class RecordServer:
         now = trio.current_time()
         if now >= self._next_purge_at:
             self._next_purge_at = now + PURGE_INTERVAL_S
-            cutoff_s = self._env.wall_time() - TOMBSTONE_RETENTION_S
+            cutoff_s = self.env.wall_time() - TOMBSTONE_RETENTION_S
             keys = find_purgeable(self.acceptor, self._names.list_ended(cutoff_s), cutoff_s)
             for start in range(0, len(keys), MAX_TASKS_PER_MESSAGE):
                 # Check again with the cluster time, because our own clock may be ahead.
@@ -585,7 +582,7 @@ class RecordServer:
         return None if merged == stored else merged
 
     def _merge_records(self, *records: TaskRecord) -> TaskRecord:
-        return merge_records(self._dependencies.permissions, records, self._get_cluster_time())
+        return merge_records(self.dependencies.permissions, records, self._get_cluster_time())
 
     def _accepts_offers(self, key: TaskId) -> bool:
         return self._reconfigurer.is_degraded(key) or self._reconfigurer.is_transfer_blocked
@@ -597,7 +594,7 @@ class RecordServer:
         if not has_recovered:
             self._offers_expire_at = now + REPLAY_PERIOD_S
         is_over = now >= self._offers_expire_at
-        is_revoked = self._dependencies.is_revoked
+        is_revoked = self.dependencies.is_revoked
         removed = self._offers.remove_from(lambda sender: is_over or is_revoked(sender))
         if removed:
             self._unreported_changes += removed
@@ -617,21 +614,21 @@ class RecordServer:
             return PeekedRecord(encode_record(offer), offer.epoch, offer.is_offered)
         ring, value = self.acceptor.ring, self.acceptor.get_register(key).value
         rings = (ring.as_previous, *ring.earlier) if self.acceptor.state.is_ready else ring.earlier
-        is_replica = any(self._me in get_replicas(item.members, key) for item in rings)
+        is_replica = any(self.me in get_replicas(item.members, key) for item in rings)
         return PeekedRecord(value, ring.epoch if value or is_replica else 0)
 
     async def _handle_offers(
         self, peer: Peer, message: OfferRecordsRequest
     ) -> OfferRecordsResponse:
         self._defer_to_available_schedulers()
-        if self._background.nursery is None or not self._dependencies.is_alive(peer.node_id):
+        if self._background.nursery is None or not self.dependencies.is_alive(peer.node_id):
             raise NotReady("the scheduler does not know this node yet")
         try:
-            writes = await self._env.workers.run(
+            writes = await self.env.workers.run(
                 lambda: list(map(self._verify_offer, message.offers))
             )
         except IntegrityError:
-            self._dependencies.on_invalid_signatures(peer.node_id, 1)
+            self.dependencies.on_invalid_signatures(peer.node_id, 1)
             raise
         accepted = [
             write.task_id
@@ -641,16 +638,16 @@ class RecordServer:
         return OfferRecordsResponse(accepted=tuple(accepted))
 
     def _verify_offer(self, offer: RecordOffer) -> SignedManifest | SignedTombstone:
-        signed = verify_manifest(offer.manifest, self._cluster_id)
+        signed = verify_manifest(offer.manifest, self.cluster_id)
         if offer.tombstone is not None:
             return verify_tombstone(offer.tombstone, signed)
-        return apply_permitted_renewal(self._dependencies.permissions, signed, offer.renewal)
+        return apply_permitted_renewal(self.dependencies.permissions, signed, offer.renewal)
 
     def _accept_offer(
         self, write: SignedManifest | SignedTombstone, epoch: int, sender: NodeId
     ) -> bool:
         """Merge a write into the offers for its record, and return whether it is permitted."""
-        key, permissions = write.task_id, self._dependencies.permissions
+        key, permissions = write.task_id, self.dependencies.permissions
         offered = build_offered_record(permissions, write, epoch)
         max_version = self._get_cluster_time() * 1000 + MAX_CLOCK_SKEW_MS
         # Our clock may be the wrong one. No quorum can tell, so we believe a trusted signer.
@@ -673,7 +670,7 @@ class RecordServer:
             return False
         self._offers_expire_at = trio.current_time() + REPLAY_PERIOD_S
         self._wake_watches(key)
-        self._dependencies.on_changed(key)
+        self.dependencies.on_changed(key)
         return True
 
     # Requests from any node
@@ -683,7 +680,7 @@ class RecordServer:
 
         We then miss ring changes, and readers would not ask us for the offers that we accept.
         """
-        if self._log.fault and any(self._dependencies.view.list_live()):
+        if self._log.fault and any(self.dependencies.view.list_live()):
             raise NotReady(f"the scheduler's disk is {self._log.fault}")
 
     async def _handle_watch(self, _peer: Peer, message: WatchRecordRequest) -> WatchRecordResponse:
@@ -702,10 +699,10 @@ class RecordServer:
             raise NotReady("scheduler is still loading its records")
         await self._update_names()
         page = self._names.list_page(
-            message, self._get_cluster_time(), self._dependencies.get_holders
+            message, self._get_cluster_time(), self.dependencies.get_holders
         )
         # With a disk fault we count as offline ourselves, but our records are in this page.
-        others = (node for node in self._reconfigurer.list_offline_members() if node != self._me)
+        others = (node for node in self._reconfigurer.list_offline_members() if node != self.me)
         offline = tuple(others) if is_degraded else ()
         is_incomplete = len(offline) >= min(RECORD_REPLICAS, len(self.acceptor.ring.members))
         return replace(page, is_degraded=is_degraded, offline=offline if is_incomplete else ())
@@ -755,7 +752,7 @@ class RecordServer:
         self._names.process_next_batch()
         message = ListTasksRequest(prefix=cid, after=None)
         page = self._names.list_page(
-            message, self._get_cluster_time(), self._dependencies.get_holders
+            message, self._get_cluster_time(), self.dependencies.get_holders
         )
         return tuple(task.name.tag for task in page.tasks if task.name.cid == cid)
 
@@ -779,7 +776,7 @@ class RecordServer:
             wall_s=int(earliest_s),
             latest_wall_s=int(latest_s),
             is_time_confirmed=len(self._estimate_scheduler_times()) > 1
-            or self._dependencies.is_sole_scheduler(),
+            or self.dependencies.is_sole_scheduler(),
             epoch=epoch,
             degraded=degraded,
         )
@@ -788,12 +785,12 @@ class RecordServer:
         """Validate and commit a batch of changes. Every client write passes through here."""
         self._defer_to_available_schedulers()
         sender = peer.node_id
-        if not self._dependencies.permissions.is_admitted(sender):
+        if not self.dependencies.permissions.is_admitted(sender):
             raise NotReady("the scheduler does not know this node yet")
         changes = {change.task_id: change for change in message.changes}
         verify = partial(self._verify_manifests, changes)
         # One signature takes less time than a thread switch.
-        manifests, outcomes = verify() if len(changes) == 1 else await self._env.workers.run(verify)
+        manifests, outcomes = verify() if len(changes) == 1 else await self.env.workers.run(verify)
         self._penalize_invalid_signatures(sender, outcomes)
         epoch = self.acceptor.ring.epoch
         for key in filter(self._reconfigurer.is_degraded, changes):
@@ -803,10 +800,10 @@ class RecordServer:
                 change=change,
                 manifest=manifests.get(key),
                 sender=sender,
-                cluster_id=self._cluster_id,
+                cluster_id=self.cluster_id,
                 get_cluster_time=self._get_cluster_time,
                 get_max_purged_version=lambda: self.acceptor.state.max_purged_version,
-                permissions=self._dependencies.permissions,
+                permissions=self.dependencies.permissions,
             )
             for key, change in changes.items()
             if key not in outcomes
@@ -831,13 +828,13 @@ class RecordServer:
     def _penalize_invalid_signatures(self, sender: NodeId, results: RegisterResults) -> None:
         invalid_count = sum(isinstance(error, IntegrityError) for error in results.values())
         if invalid_count:
-            self._dependencies.on_invalid_signatures(sender, invalid_count)
+            self.dependencies.on_invalid_signatures(sender, invalid_count)
 
     def _has_room_for(self, keys: Collection[TaskId], sender: NodeId) -> bool:
         """Return whether `sender` may add those of `keys` that we have no record of."""
         registers = self.acceptor.registers
         new_count = sum(key not in registers for key in keys)
-        is_trusted = self._dependencies.permissions.is_trusted(sender)
+        is_trusted = self.dependencies.permissions.is_trusted(sender)
         limit = MAX_RECORDS if is_trusted else MAX_RECORDS_FOR_PEERS
         return not new_count or len(registers) + new_count <= limit
 
@@ -850,7 +847,7 @@ class RecordServer:
         for key, change in changes.items():
             if change.manifest is not None:
                 try:
-                    manifests[key] = verify_manifest(change.manifest, self._cluster_id)
+                    manifests[key] = verify_manifest(change.manifest, self.cluster_id)
                 except GossipcacheError as error:
                     errors[key] = error
                 else:
@@ -885,7 +882,7 @@ class RecordServer:
 
     def _compute_median_times(self) -> tuple[float, float]:
         """Return the low and high medians of the recent clock samples."""
-        times = self._estimate_scheduler_times() or [self._env.wall_time()]
+        times = self._estimate_scheduler_times() or [self.env.wall_time()]
         return times[(len(times) - 1) // 2], times[len(times) // 2]
 
     def _estimate_scheduler_times(self) -> list[float]:
