@@ -11,7 +11,7 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from itertools import filterfalse
 
@@ -95,12 +95,13 @@ class HolderLookup:
         return [holder.node_id for holder in self.online if holder.complete]
 
 
+@dataclass
 class SchedulerClient:
     """A node's client for the schedulers.
 
     It announces local tasks, looks up holders, and runs the sessions of downloads.
 
-    Args:
+    Attributes:
         on_changed: Called with local tasks whose record is newer than the announced version.
         on_unknown: Called with local tasks that are announced as current, but whose record is
             missing or older on a replica.
@@ -108,45 +109,34 @@ class SchedulerClient:
     Both callbacks are repeated until the cause is gone.
     """
 
-    def __init__(
-        self,
-        env: Env,
-        identity: Identity,
-        cluster_id: bytes,
-        transport: RpcTransport,
-        metrics: Metrics,
-        decisions: DecisionLog,
-        *,
-        ring: Callable[[], RingView],
-        is_alive: Callable[[NodeId], bool],
-        on_changed: Callable[[Sequence[TaskId]], None],
-        on_unknown: Callable[[Sequence[TaskId]], None],
-    ) -> None:
-        self._env = env
-        self._identity = identity
-        self._cluster_id = cluster_id
-        self._transport = transport
-        self._metrics = metrics
-        self._decisions = decisions
-        self._ring = ring
-        self._is_alive = is_alive
-        self._on_changed = on_changed
-        self._on_unknown = on_unknown
-        self._announcer = Announcer(self._get_replicas, is_alive, env.rng)
+    env: Env
+    identity: Identity
+    cluster_id: bytes
+    transport: RpcTransport
+    metrics: Metrics
+    decisions: DecisionLog
+    _: KW_ONLY
+    ring: Callable[[], RingView]
+    is_alive: Callable[[NodeId], bool]
+    on_changed: Callable[[Sequence[TaskId]], None]
+    on_unknown: Callable[[Sequence[TaskId]], None]
+
+    def __post_init__(self) -> None:
+        self._announcer = Announcer(self._get_replicas, self.is_alive, self.env.rng)
         self._wakeup = Wakeup()
         self._request_finished = Notifier()
         self._sessions: dict[int, SchedulerSession] = {}
         self._last_session_id = 0
         self._ring_digest: bytes | None = None
-        self._background = BackgroundTasks(metrics)
-        transport.register_handler(AssignParents, self._on_assign_parents)
+        self._background = BackgroundTasks(self.metrics)
+        self.transport.register_handler(AssignParents, self._on_assign_parents)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Send announcements and heartbeats, and run sessions, until cancelled."""
         async with trio.open_nursery() as nursery:
             await nursery.start(self._background.run)
             task_status.started()
-            await supervise(self._metrics, "announce loop", partial(self._announce_loop, nursery))
+            await supervise(self.metrics, "announce loop", partial(self._announce_loop, nursery))
 
     async def _announce_loop(self, nursery: trio.Nursery) -> None:
         while True:
@@ -166,7 +156,7 @@ class SchedulerClient:
 
     def on_ring_change(self) -> None:
         """Update announcements and sessions after a change of ring or membership."""
-        digest = self._ring().digest
+        digest = self.ring().digest
         if digest != self._ring_digest:
             self._ring_digest = digest
             self._announcer.on_ring_changed(trio.current_time())
@@ -196,7 +186,7 @@ class SchedulerClient:
         """Flush several tasks and return those that no replica accepted in time."""
         announcer = self._announcer
         pending = list(dict.fromkeys(task_ids))
-        timeout_s = self._transport.round_trips.extend(timeout_s, *announcer.list_replicas())
+        timeout_s = self.transport.round_trips.extend(timeout_s, *announcer.list_replicas())
         with trio.move_on_after(timeout_s) as scope:
             while True:
                 pending = list(filterfalse(announcer.is_update_delivered, pending))
@@ -215,7 +205,7 @@ class SchedulerClient:
         The timeout applies to each request. Raises `NodeUnreachable` if no replica responds.
         """
         request = HoldersRequest(task_id=task_id, blob_id=blob_id)
-        replicas = [replica for replica in self._get_replicas(task_id) if self._is_alive(replica)]
+        replicas = [replica for replica in self._get_replicas(task_id) if self.is_alive(replica)]
         found: dict[NodeId, HolderEntry] = {}
         queried: dict[NodeId, None] = {}
         response_count = 0
@@ -224,7 +214,7 @@ class SchedulerClient:
         async def query_replica(replica: NodeId) -> None:
             nonlocal response_count, covered
             try:
-                response = await self._transport.request(
+                response = await self.transport.request(
                     replica, request, HoldersResponse, timeout_s
                 )
             except GossipcacheError:
@@ -249,8 +239,8 @@ class SchedulerClient:
             query_all(replicas)
         if replicas and not response_count:
             raise NodeUnreachable("cannot locate the file: no scheduler responded")
-        offline = tuple(filterfalse(self._is_alive, found))
-        alive = [info for info in found.values() if self._is_alive(info.node_id)]
+        offline = tuple(filterfalse(self.is_alive, found))
+        alive = [info for info in found.values() if self.is_alive(info.node_id)]
         alive.sort(key=lambda info: (not info.complete, -info.pieces))
         return HolderLookup(tuple(alive), covered, offline)
 
@@ -277,7 +267,7 @@ class SchedulerClient:
                 batch = tuple(remaining[:QUERY_BATCH_SIZE])
                 request = CopiesRequest(task_ids=batch, only_counted=only_counted)
                 try:
-                    response = await self._transport.request(
+                    response = await self.transport.request(
                         replica, request, CopiesResponse, RPC_TIMEOUT_S
                     )
                 except GossipcacheError:
@@ -305,14 +295,14 @@ class SchedulerClient:
     ) -> dict[NodeId, list[TaskId]]:
         groups: dict[NodeId, list[TaskId]] = {}
         for task_id, nodes in replicas.items():
-            for replica in filter(self._is_alive, nodes):
+            for replica in filter(self.is_alive, nodes):
                 groups.setdefault(replica, []).append(task_id)
         return groups
 
     def _merge_copies(self, rows: Sequence[tuple[NodeId, ...]]) -> list[NodeId]:
         # The head of each row goes first, because it may be the publisher.
         ranked = [row[0] for row in rows if row] + sorted(node for row in rows for node in row)
-        alive = [node for node in dict.fromkeys(ranked) if self._is_alive(node)]
+        alive = [node for node in dict.fromkeys(ranked) if self.is_alive(node)]
         return sorted(alive[: max(MIN_COPIES_LIMIT, *map(len, rows))])
 
     async def sample_tasks(self, kind: SampleKind) -> tuple[list[TaskId], int]:
@@ -327,7 +317,7 @@ class SchedulerClient:
 
         async def query_replica(replica: NodeId) -> None:
             with suppress(GossipcacheError):
-                response = await self._transport.request(
+                response = await self.transport.request(
                     replica, request, SampleTasksResponse, RPC_TIMEOUT_S
                 )
                 sampled.extend(response.task_ids)
@@ -335,7 +325,7 @@ class SchedulerClient:
                 shorten_deadline(nursery.cancel_scope, SLOW_REPLICA_WAIT_S)
 
         async with trio.open_nursery() as nursery:
-            for replica in filter(self._is_alive, self._announcer.list_replicas()):
+            for replica in filter(self.is_alive, self._announcer.list_replicas()):
                 nursery.start_soon(query_replica, replica)
         return list(filter(self._announcer.is_held, dict.fromkeys(sampled))), sum(totals)
 
@@ -345,19 +335,19 @@ class SchedulerClient:
     ) -> AsyncIterator[ParentSource]:
         """Open a scheduler session for a download that already has the pieces in `have`."""
         self._last_session_id = session_id = max(
-            self._last_session_id + 1, int(self._env.wall_time() * 1e6)
+            self._last_session_id + 1, int(self.env.wall_time() * 1e6)
         )
         state = SessionState(
             manifest,
             have,
             session_id=session_id,
             replicas_of=self._get_replicas,
-            is_alive=self._is_alive,
-            rng=self._env.rng,
+            is_alive=self.is_alive,
+            rng=self.env.rng,
         )
-        session = SchedulerSession(self._transport, self._decisions, manifest.manifest.cid, state)
+        session = SchedulerSession(self.transport, self.decisions, manifest.manifest.cid, state)
         scope = trio.CancelScope()
-        self._background.start_soon("a session", _run_session, self._metrics, session, scope)
+        self._background.start_soon("a session", _run_session, self.metrics, session, scope)
         self._sessions[session_id] = session
         try:
             yield session
@@ -366,7 +356,7 @@ class SchedulerClient:
             scope.cancel()
 
     def _get_replicas(self, task_id: TaskId) -> tuple[NodeId, ...]:
-        return self._ring().replicas(task_id)
+        return self.ring().replicas(task_id)
 
     async def _on_assign_parents(self, peer: Peer, message: AssignParents) -> None:
         session = self._sessions.get(message.session)
@@ -379,12 +369,12 @@ class SchedulerClient:
                 case SendToReplica():
                     nursery.start_soon(self._send_and_handle_response, nursery, effect)
                 case ReportUnknown(task_ids):
-                    self._on_unknown(task_ids)
+                    self.on_unknown(task_ids)
                 case ReportChanged(task_ids):
-                    self._on_changed(task_ids)
+                    self.on_changed(task_ids)
 
     async def _send_and_handle_response(self, nursery: trio.Nursery, sent: SendToReplica) -> None:
-        with log_errors(self._metrics, "announcement"), suppress(GossipcacheError):
+        with log_errors(self.metrics, "announcement"), suppress(GossipcacheError):
             response = await self._send_request(sent)
             self._apply_effects(
                 nursery, self._announcer.on_response(sent, response, trio.current_time())
@@ -397,13 +387,13 @@ class SchedulerClient:
     async def _send_request(self, sent: SendToReplica) -> AnnounceResponse | HeartbeatResponse:
         replica, message = sent.replica, sent.message
         if not isinstance(message, AnnounceBatch):
-            return await self._transport.request(
+            return await self.transport.request(
                 replica, message, HeartbeatResponse, REQUEST_TIMEOUT_S
             )
         request = sign_announcement(
-            message, self._identity, cluster_id=self._cluster_id, replica=replica
+            message, self.identity, cluster_id=self.cluster_id, replica=replica
         )
-        return await self._transport.request(replica, request, AnnounceResponse, REQUEST_TIMEOUT_S)
+        return await self.transport.request(replica, request, AnnounceResponse, REQUEST_TIMEOUT_S)
 
 
 def _merge_holders(found: dict[NodeId, HolderEntry], response: HoldersResponse) -> None:

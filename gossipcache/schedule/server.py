@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 
 import trio
@@ -39,44 +40,37 @@ from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
 
 
+@dataclass
 class SchedulerServer:
     """The service that runs a `Scheduler` on nodes with the scheduler role."""
 
-    def __init__(
-        self,
-        env: Env,
-        me: NodeId,
-        cluster_id: bytes,
-        transport: RpcTransport,
-        metrics: Metrics,
-        decisions: DecisionLog,
-        cluster: ClusterState,
-    ) -> None:
-        self._env = env
-        self._node_id = me
-        self._cluster_id = cluster_id
-        self._transport = transport
-        self._metrics = metrics
-        self._decisions = decisions
-        self._cluster = cluster
-        self._scheduler = Scheduler(me, self._cluster, env.rng)
+    env: Env
+    me: NodeId
+    cluster_id: bytes
+    transport: RpcTransport
+    metrics: Metrics
+    decisions: DecisionLog
+    cluster: ClusterState
+
+    def __post_init__(self) -> None:
+        self._scheduler = Scheduler(self.me, self.cluster, self.env.rng)
         self._outbox: deque[PushAssignment] = deque()
         self._wakeup = Wakeup()
-        transport.register_handler(AnnounceRequest, self._on_announce)
-        transport.register_handler(HeartbeatRequest, self._on_heartbeat)
-        transport.register_handler(HoldersRequest, self._on_holders_request)
-        transport.register_handler(CopiesRequest, self._on_copies_request)
-        transport.register_handler(SampleTasksRequest, self._on_sample_request)
-        transport.register_handler(RegisterPeerRequest, self._on_register)
-        transport.register_handler(ReportPiecesRequest, self._on_report)
-        transport.register_handler(LeaveTask, self._on_leave)
-        transport.register_handler(ListTransfersRequest, self._on_list_transfers)
+        self.transport.register_handler(AnnounceRequest, self._on_announce)
+        self.transport.register_handler(HeartbeatRequest, self._on_heartbeat)
+        self.transport.register_handler(HoldersRequest, self._on_holders_request)
+        self.transport.register_handler(CopiesRequest, self._on_copies_request)
+        self.transport.register_handler(SampleTasksRequest, self._on_sample_request)
+        self.transport.register_handler(RegisterPeerRequest, self._on_register)
+        self.transport.register_handler(ReportPiecesRequest, self._on_report)
+        self.transport.register_handler(LeaveTask, self._on_leave)
+        self.transport.register_handler(ListTransfersRequest, self._on_list_transfers)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Reassign parents, expire holders and push assignments until cancelled."""
         async with trio.open_nursery() as nursery:
             task_status.started()
-            await supervise(self._metrics, "scheduler loop", partial(self._schedule_loop, nursery))
+            await supervise(self.metrics, "scheduler loop", partial(self._schedule_loop, nursery))
 
     async def _schedule_loop(self, nursery: trio.Nursery) -> None:
         while True:
@@ -86,7 +80,7 @@ class SchedulerServer:
                 push = self._outbox.popleft()
                 nursery.start_soon(
                     run_and_log_errors,
-                    self._metrics,
+                    self.metrics,
                     "assignment push",
                     self._send_assignment,
                     push,
@@ -96,16 +90,16 @@ class SchedulerServer:
     def _log_decisions(self) -> None:
         # Every handler that can lead to a decision wakes the loop, so none waits for long.
         for event, child, parents, reason in self._scheduler.decisions:
-            signed = self._cluster.get_manifest(child.task_id)
+            signed = self.cluster.get_manifest(child.task_id)
             name = signed.manifest.cid if signed else ""
-            self._decisions.log_event(
+            self.decisions.log_event(
                 event, name=name, child=(child.node_id,), parents=parents, reason=reason
             )
         self._scheduler.decisions.clear()
 
     def reset(self) -> None:
         """Drop all holders and sessions. They register again, as they do after a restart."""
-        self._scheduler = Scheduler(self._node_id, self._cluster, self._env.rng)
+        self._scheduler = Scheduler(self.me, self.cluster, self.env.rng)
 
     def on_member_down(self, node_id: NodeId) -> None:
         """Remove a member that died or left, and reassign its children."""
@@ -135,22 +129,22 @@ class SchedulerServer:
         complete = [
             node for node in self._scheduler.list_complete_holders(task_id) if node != requester
         ]
-        self._env.rng.shuffle(complete)
-        zone = self._cluster.zone_of(requester)
-        complete.sort(key=lambda node: self._cluster.zone_of(node) != zone)
+        self.env.rng.shuffle(complete)
+        zone = self.cluster.zone_of(requester)
+        complete.sort(key=lambda node: self.cluster.zone_of(node) != zone)
         return tuple(complete[:MAX_SUGGESTED_HOLDERS])
 
     async def _send_assignment(self, push: PushAssignment) -> None:
         with trio.move_on_after(RPC_TIMEOUT_S), suppress(GossipcacheError):
-            await self._transport.notify(push.child_id, push.message)
+            await self.transport.notify(push.child_id, push.message)
 
     async def _on_announce(self, peer: Peer, message: AnnounceRequest) -> AnnounceResponse:
         try:
             batch = verify_announcement(
-                message, peer.node_id, cluster_id=self._cluster_id, replica=self._node_id
+                message, peer.node_id, cluster_id=self.cluster_id, replica=self.me
             )
         except IntegrityError:
-            self._metrics.announcement_invalid_signatures.inc()
+            self.metrics.announcement_invalid_signatures.inc()
             raise
         self._wakeup.notify()
         return self._scheduler.on_announce(batch, peer.node_id, trio.current_time())
