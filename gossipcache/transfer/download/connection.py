@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass, field
 
 import trio
 
@@ -163,6 +164,7 @@ class _BlobRefusedError(Exception):
         self.refusal = refusal
 
 
+@dataclass(eq=False)
 class ParentConnection:
     """The piece channels that one download has open to one parent.
 
@@ -170,22 +172,15 @@ class ParentConnection:
     `ParentRefused`.
     """
 
-    _nursery: trio.Nursery
+    transport: RpcTransport
+    node: NodeId
+    blob: BlobInfo
+    digest_tree: SharedDigestTree
+    emit: EventCallback
+    _nursery: trio.Nursery = field(init=False, repr=False)
     """Set before the first event."""
 
-    def __init__(
-        self,
-        transport: RpcTransport,
-        node: NodeId,
-        blob: BlobInfo,
-        digest_tree: SharedDigestTree,
-        emit: EventCallback,
-    ) -> None:
-        self._transport = transport
-        self._node = node
-        self._blob = blob
-        self._digest_tree = digest_tree
-        self._emit = emit
+    def __post_init__(self) -> None:
         self._channels: dict[int, _BufferedChannel] = {}
         self.dialled_at = trio.current_time()
         self.channel_count = 1
@@ -199,7 +194,7 @@ class ParentConnection:
 
         Each of them has a timeout of its own.
         """
-        return not self._channels and self._transport.round_trips.is_slow(self._node)
+        return not self._channels and self.transport.round_trips.is_slow(self.node)
 
     @property
     def is_writing(self) -> bool:
@@ -223,26 +218,26 @@ class ParentConnection:
 
     async def run(self, connections: int, parent_index: int) -> None:
         """Open `connections` channels and run them until one fails or `close` is called."""
-        final_event: Event = ParentLost(self._node)
+        final_event: Event = ParentLost(self.node)
         with self._scope:
             try:
                 await self._run_channels(connections, parent_index)
             # If several channels fail together, the last matching clause wins.
             except* NodeUnreachable:
                 cause: FaultCause = "broken" if self._channels else "unreachable"
-                final_event = ParentLost(self._node, cause=cause)
+                final_event = ParentLost(self.node, cause=cause)
             except* TimedOut:
-                final_event = ParentLost(self._node, cause="silent")
+                final_event = ParentLost(self.node, cause="silent")
             except* trio.EndOfChannel:
-                final_event = ParentLost(self._node, graceful=True)
+                final_event = ParentLost(self.node, graceful=True)
             except* _BlobRefusedError as refused:
                 error = leaf_exceptions(refused)[0]
                 assert isinstance(error, _BlobRefusedError)
-                final_event = ParentRefused(self._node, error.refusal.code)
+                final_event = ParentRefused(self.node, error.refusal.code)
             except* (ProtocolError, IntegrityError):
-                final_event = ParentLost(self._node, cause="hostile")
+                final_event = ParentLost(self.node, cause="hostile")
             if not self._scope.cancel_called:
-                self._emit(final_event)
+                self.emit(final_event)
 
     def close(self) -> None:
         """Stop `run` without emitting a final event."""
@@ -281,7 +276,7 @@ class ParentConnection:
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         try:
-            channel = await self._transport.open_channel(self._node)
+            channel = await self.transport.open_channel(self.node)
         except (NodeUnreachable, TimedOut):
             if slot == 0:
                 raise
@@ -294,11 +289,11 @@ class ParentConnection:
                 if slot == 0:
                     raise
                 return  # A busy parent accepts only one channel per child.
-            self._emit(ChannelOpened(self._node, slot, rtt_s))
+            self.emit(ChannelOpened(self.node, slot, rtt_s))
             if opened.super_seeding:
-                self._emit(SuperSeedingAnnounced(self._node))
+                self.emit(SuperSeedingAnnounced(self.node))
             elif opened.complete:
-                self._emit(ParentHasPieces(self._node, full_bitmap(self._piece_count)))
+                self.emit(ParentHasPieces(self.node, full_bitmap(self._piece_count)))
             task_status.started()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._channels[slot].flush_loop, self._piece_count)
@@ -316,7 +311,7 @@ class ParentConnection:
         the round-trip time in seconds.
         """
         sent_at = trio.current_time()
-        await channel.send(OpenBlobRequest(blob_id=self._blob.blob_id, follow=follow))
+        await channel.send(OpenBlobRequest(blob_id=self.blob.blob_id, follow=follow))
         request = await self._request_pages(channel, parent_index)
         match await channel.receive():
             case OpenBlobResponse() as opened:
@@ -330,7 +325,7 @@ class ParentConnection:
                 page = await self._receive_page(channel)
                 if (page.level, page.index) != (request.level, index):
                     raise ProtocolError("received an unrequested digest tree page")
-                self._digest_tree.add_page(page)
+                self.digest_tree.add_page(page)
             request = await self._request_pages(channel, parent_index)
         return opened, rtt_s
 
@@ -338,7 +333,7 @@ class ParentConnection:
         self, channel: PieceChannel, parent_index: int
     ) -> DigestPageRequest | None:
         """Request the next pages of the digest tree. Return None if the tree is complete."""
-        page_range = self._digest_tree.next_page_range(parent_index)
+        page_range = self.digest_tree.next_page_range(parent_index)
         if page_range is None:
             return None
         level, first, count = page_range
@@ -356,11 +351,11 @@ class ParentConnection:
     def _handle_message(self, message: Message) -> None:
         match message:
             case PieceRefused(request_id=request_id):
-                self._emit(RequestRejected(self._node, request_id))
+                self.emit(RequestRejected(self.node, request_id))
             case PieceQueued(request_id=request_id, is_over=is_over):
-                self._emit(RequestQueued(self._node, request_id, is_over))
+                self.emit(RequestQueued(self.node, request_id, is_over))
             case Have() as have:
-                self._emit(ParentHasPieces(self._node, decode_have(have, self._piece_count)))
+                self.emit(ParentHasPieces(self.node, decode_have(have, self._piece_count)))
             case BlobRefused() as refusal:
                 raise _BlobRefusedError(refusal)
             case _:
@@ -368,4 +363,4 @@ class ParentConnection:
 
     @property
     def _piece_count(self) -> int:
-        return self._blob.piece_count
+        return self.blob.piece_count
