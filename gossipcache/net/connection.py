@@ -100,29 +100,24 @@ class HandshakeParams:
     may_compress: bool = True
 
 
+@dataclass(eq=False)
 class NodeConnection:
     """A message-oriented connection to an authenticated node."""
 
-    def __init__(
-        self,
-        websocket: WebSocketConnection,
-        stream: WebSocketStream,
-        peer: Peer,
-        purpose: ConnectionPurpose,
-        admitted: NodeClaims,
-        entropy: Callable[[int], bytes],
-        raw: ByteStream,
-    ) -> None:
-        self.peer, self.purpose, self.stream = peer, purpose, stream
-        self.raw = raw
-        self.local = raw.local
+    websocket: WebSocketConnection
+    stream: WebSocketStream
+    peer: Peer
+    purpose: ConnectionPurpose
+    admitted: NodeClaims
+    """The claims in the peer's certificate, which a later cluster policy may revoke."""
+    entropy: Callable[[int], bytes]
+    raw: ByteStream
+
+    def __post_init__(self) -> None:
+        self.local = self.raw.local
         """The local address of the socket."""
-        self.admitted = admitted
-        """The claims in the peer's certificate, which a later cluster policy may revoke."""
         self.closed_gracefully = False
         """Whether the peer sent a close frame. If so, pending requests are safe to retry."""
-        self._websocket = websocket
-        self._entropy = entropy
         self._unused_masks = b""
         self._closed = False
         self._ping_count = 0
@@ -133,7 +128,7 @@ class NodeConnection:
 
         That is the side that dialled, except on `upload` connections, where the roles are swapped.
         """
-        return bool(self._websocket.is_client)
+        return bool(self.websocket.is_client)
 
     async def send(self, *messages: bytes) -> None:
         """Send messages, raising `NodeUnreachable` on failure.
@@ -157,7 +152,7 @@ class NodeConnection:
         if not self.is_client:
             return ()
         if len(self._unused_masks) < count * MASK_BYTES:
-            self._unused_masks = self._entropy(max(count, _MASK_BATCH_SIZE) * MASK_BYTES)
+            self._unused_masks = self.entropy(max(count, _MASK_BATCH_SIZE) * MASK_BYTES)
         used, self._unused_masks = (
             self._unused_masks[: count * MASK_BYTES],
             self._unused_masks[count * MASK_BYTES :],
@@ -178,7 +173,7 @@ class NodeConnection:
         """Send a ping and wait for the pong, raising `NodeUnreachable` on failure."""
         self._ping_count += 1
         try:
-            await self._websocket.ping(self._ping_count.to_bytes(4, "big"))
+            await self.websocket.ping(self._ping_count.to_bytes(4, "big"))
         except _CONNECTION_ERRORS as error:
             raise self._make_unreachable_error() from error
 
@@ -198,7 +193,7 @@ class NodeConnection:
             return trio.ClosedResourceError("connection is closed")
         if self.stream.failure is not None:
             return self.stream.failure
-        code = None if self._websocket.closed is None else self._websocket.closed.code
+        code = None if self.websocket.closed is None else self.websocket.closed.code
         if code in (_CLOSE_NORMAL, _CLOSE_GOING_AWAY):
             self.closed_gracefully = True
             return trio.EndOfChannel()
@@ -325,22 +320,20 @@ async def run_connection(
         raise failure
 
 
+@dataclass
 class _Handshake:
     """The setup and teardown of one connection: TLS, the greeting and the WebSocket upgrade."""
 
-    def __init__(
-        self,
-        raw: ByteStream,
-        side: Side,
-        params: HandshakeParams,
-        purpose: ConnectionPurpose,
-        expected_node: NodeId | None,
-    ) -> None:
-        self._raw, self._side, self._params = raw, side, params
-        self._purpose, self._expected_node = purpose, expected_node
+    raw: ByteStream
+    side: Side
+    params: HandshakeParams
+    purpose: ConnectionPurpose
+    expected_node: NodeId | None
+
+    def __post_init__(self) -> None:
         self._stream: WebSocketStream | None = None
         self._is_websocket = False
-        self._is_client = side == "dialler"
+        self._is_client = self.side == "dialler"
         """Whether we are the WebSocket client. Only the server side can send pieces."""
 
     async def run(self, nursery: trio.Nursery) -> NodeConnection | None:
@@ -350,15 +343,15 @@ class _Handshake:
         stream = self._stream
         if stream is not None and stream.ended.is_set():
             raise self.translate_error(None)
-        self._params.metrics.connections_rejected.labels("timeout").inc()
-        raise NodeUnreachable(f"cannot connect to {self._raw.remote}: handshake timed out")
+        self.params.metrics.connections_rejected.labels("timeout").inc()
+        raise NodeUnreachable(f"cannot connect to {self.raw.remote}: handshake timed out")
 
     def translate_error(self, error: BaseException | None) -> GossipcacheError:
         """Return the error to report for a connection that closed unexpectedly."""
         if self._stream is not None and self._stream.failure is not None:
             return self._stream.failure
         cause = f" ({error})" if error is not None and str(error) else ""
-        return NodeUnreachable(f"{self._raw.remote} closed the connection{cause}")
+        return NodeUnreachable(f"{self.raw.remote} closed the connection{cause}")
 
     async def close(self) -> None:
         deadline = trio.current_time() + CLOSE_TIMEOUT_S
@@ -369,19 +362,19 @@ class _Handshake:
         except (*_CONNECTION_ERRORS, OSError):
             pass
         finally:
-            await trio.aclose_forcefully(self._raw)
+            await trio.aclose_forcefully(self.raw)
 
     async def _establish_connection(
         self, nursery: trio.Nursery, scope: trio.CancelScope
     ) -> NodeConnection | None:
-        params, is_dialler = self._params, self._side == "dialler"
+        params, is_dialler = self.params, self.side == "dialler"
         try:
             if is_dialler:
-                secured = await params.security.connect(self._raw, self._purpose)
+                secured = await params.security.connect(self.raw, self.purpose)
                 scope.relative_deadline = HANDSHAKE_TIMEOUT_S
                 roles = await self._receive_and_verify_hello(secured)
             else:
-                secured = await params.security.accept(self._raw)
+                secured = await params.security.accept(self.raw)
                 roles = await self._authorize_and_send_hello(secured)
         except GossipcacheError as error:
             params.metrics.handshake_failures.labels(error.code).inc()
@@ -406,7 +399,7 @@ class _Handshake:
             node_id=secured.admitted.node_id,
             public_key=secured.public_key,
             roles=roles,
-            remote=self._raw.remote,
+            remote=self.raw.remote,
         )
         return NodeConnection(
             websocket,
@@ -415,7 +408,7 @@ class _Handshake:
             secured.purpose,
             secured.admitted,
             params.entropy,
-            self._raw,
+            self.raw,
         )
 
     async def _authorize_and_send_hello(self, secured: SecureSession) -> frozenset[str]:
@@ -427,15 +420,15 @@ class _Handshake:
         if secured.admitted is None:
             return frozenset()
         try:
-            roles = self._params.trust.authorize(secured.admitted)
+            roles = self.params.trust.authorize(secured.admitted)
         except GossipcacheError as error:
             code = cast(RefusalCode, error.code)
             await _send_greeting(
                 secured.stream, HandshakeRefusal(code=code, message=error.message[:256])
             )
             raise
-        await _send_greeting(secured.stream, Hello(run=self._params.run_id))
-        if secured.public_key == self._params.own_key:
+        await _send_greeting(secured.stream, Hello(run=self.params.run_id))
+        if secured.public_key == self.params.own_key:
             raise ProtocolError("peer is using this node's key")
         return roles
 
@@ -445,15 +438,15 @@ class _Handshake:
         greeting = await _receive_greeting(secured.stream)
         if isinstance(greeting, HandshakeRefusal):
             raise _make_refusal_error(greeting.code, greeting.message)
-        if secured.public_key == self._params.own_key:
-            if greeting.run == self._params.run_id:
+        if secured.public_key == self.params.own_key:
+            if greeting.run == self.params.run_id:
                 raise SelfConnection("address belongs to this node")
             raise _make_refusal_error(
                 DuplicateNodeKey.code, "another node is running with the same key"
             )
-        if self._expected_node not in (None, secured.admitted.node_id):
-            raise NodeUnreachable(f"a different node is listening at {self._raw.remote}")
-        return self._params.trust.authorize(secured.admitted)
+        if self.expected_node not in (None, secured.admitted.node_id):
+            raise NodeUnreachable(f"a different node is listening at {self.raw.remote}")
+        return self.params.trust.authorize(secured.admitted)
 
 
 def _make_refusal_error(code: str, reason: str) -> GossipcacheError:

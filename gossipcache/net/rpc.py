@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any, TypeVar
 
 import trio
@@ -105,6 +106,7 @@ class HandlerRegistry:
         return convert(body, message_type)
 
 
+@dataclass(eq=False)
 class RpcConnection:
     """A connection that carries requests and notifications to and from one node.
 
@@ -112,20 +114,16 @@ class RpcConnection:
     running a handler.
     """
 
-    def __init__(
-        self,
-        connection: NodeConnection,
-        registry: HandlerRegistry,
-        metrics: Metrics,
-        signature_limiter: PerSourceRateLimiter,
-        round_trips: RoundTripTable,
-    ) -> None:
-        self.peer = connection.peer
-        self._round_trips = round_trips
+    connection: NodeConnection
+    registry: HandlerRegistry
+    metrics: Metrics
+    signature_limiter: PerSourceRateLimiter
+    round_trips: RoundTripTable
+
+    def __post_init__(self) -> None:
+        self.peer = self.connection.peer
         self._sent_at = FIFOCache[int, float](MAX_INBOUND_CALLS)
         """Outlives a call, because only late responses reveal that our timeouts are too short."""
-        self._signature_limiter = signature_limiter
-        self._connection, self._registry, self._metrics = connection, registry, metrics
         self._last_id = 0
         self._outbound_calls: dict[int, Future[RpcBody]] = {}
         self._inbound_calls: dict[int, trio.CancelScope] = {}
@@ -148,12 +146,12 @@ class RpcConnection:
     @property
     def is_open(self) -> bool:
         """Whether the connection accepts new requests."""
-        return not self._closing and not self._connection.stream.ended.is_set()
+        return not self._closing and not self.connection.stream.ended.is_set()
 
     @property
     def is_outbound(self) -> bool:
         """Whether this node dialled the connection."""
-        return self._connection.is_client
+        return self.connection.is_client
 
     @property
     def is_responsive(self) -> bool:
@@ -166,7 +164,7 @@ class RpcConnection:
     @property
     def closed_gracefully(self) -> bool:
         """Whether the peer sent a close frame."""
-        return self._connection.closed_gracefully
+        return self.connection.closed_gracefully
 
     async def run(self) -> None:
         """Serve the connection until it closes. Raises `NodeUnreachable` or `ProtocolError`."""
@@ -244,7 +242,7 @@ class RpcConnection:
             async for data in self._outgoing:
                 await trio.lowlevel.checkpoint()  # let other tasks add to this batch
                 try:
-                    await self._connection.send(data, *self._dequeue_batch(len(data)))
+                    await self.connection.send(data, *self._dequeue_batch(len(data)))
                 except NodeUnreachable:
                     break  # the read loop reports the cause
                 if self._closing and not self._outgoing.statistics().current_buffer_used:
@@ -265,7 +263,7 @@ class RpcConnection:
     async def _read_loop(self) -> None:
         while True:
             try:
-                message = await self._connection.receive()
+                message = await self.connection.receive()
             except trio.EndOfChannel:
                 return
             self._last_used_at = self._last_received_at = trio.current_time()
@@ -290,7 +288,7 @@ class RpcConnection:
         try:
             if len(self._inbound_calls) >= MAX_INBOUND_CALLS:
                 raise Busy("too many concurrent requests on this connection")
-            message = self._registry.parse(request.body)
+            message = self.registry.parse(request.body)
         except (Busy, ProtocolError) as error:
             self._count_dropped("busy" if isinstance(error, Busy) else "malformed")
             self._send_or_drop(_encode_error(request.id, error))
@@ -303,7 +301,7 @@ class RpcConnection:
             self._count_dropped("notification_queue_full")
             return
         try:
-            message = self._registry.parse(notification.body)
+            message = self.registry.parse(notification.body)
         except ProtocolError:
             self._count_dropped("malformed")
             return
@@ -314,7 +312,7 @@ class RpcConnection:
         if envelope.id > self._last_id:
             raise ProtocolError(f"response to unknown request ID: {envelope.id}")
         if envelope.id in self._sent_at:
-            self._round_trips.record(self.peer.node_id, self._sent_at.pop(envelope.id))
+            self.round_trips.record(self.peer.node_id, self._sent_at.pop(envelope.id))
         response = self._outbound_calls.pop(envelope.id, None)
         if response is None:
             self._count_dropped("late_response")
@@ -324,7 +322,7 @@ class RpcConnection:
             response.set(envelope.body)
 
     def _count_dropped(self, reason: str) -> None:
-        self._metrics.rpc_messages_dropped.labels(reason).inc()
+        self.metrics.rpc_messages_dropped.labels(reason).inc()
 
     def _send_or_drop(self, data: bytes) -> None:
         """Queue `data` for sending, or drop it if the queue is full.
@@ -366,19 +364,19 @@ class RpcConnection:
 
     async def _run_handler(self, message: Message) -> Message | None:
         """Handle a message, and count an invalid signature against the peer's rate limit."""
-        if self._signature_limiter.is_exhausted(self.peer.node_id, trio.current_time()):
+        if self.signature_limiter.is_exhausted(self.peer.node_id, trio.current_time()):
             self._count_dropped("rate_limited")
             raise Busy("too many invalid signatures from this node")
         try:
-            return await self._registry.handlers[type(message)](self.peer, message)
+            return await self.registry.handlers[type(message)](self.peer, message)
         except IntegrityError:
-            self._signature_limiter.penalize(self.peer.node_id, 1, trio.current_time())
+            self.signature_limiter.penalize(self.peer.node_id, 1, trio.current_time())
             raise
         except GossipcacheError:
             raise
         except Exception as error:
             _log.exception("handler for %s failed", type(message).__name__)
-            self._metrics.background_internal_errors.inc()
+            self.metrics.background_internal_errors.inc()
             raise convert_exception(error, is_for_owner=False) from error
 
     @property
@@ -393,7 +391,7 @@ class RpcConnection:
         detecting dead nodes is the job of the membership protocol.
         """
         # The acceptor also times out, but later, in case the dialler's close frame is lost.
-        idle_timeout_s = IDLE_TIMEOUT_S * (1 if self._connection.is_client else 2)
+        idle_timeout_s = IDLE_TIMEOUT_S * (1 if self.connection.is_client else 2)
         last_received_bytes = -1
         while True:
             self._keepalive_timer.deadline = (
@@ -405,17 +403,17 @@ class RpcConnection:
                 await trio.sleep_forever()
             self._keepalive_timer = trio.CancelScope()
             if self._is_active:
-                if last_received_bytes == self._connection.stream.received_bytes:
+                if last_received_bytes == self.connection.stream.received_bytes:
                     await self._ping_with_timeout()
             elif trio.current_time() >= self._last_used_at + idle_timeout_s:
                 self._closing = True
                 return
-            last_received_bytes = self._connection.stream.received_bytes
+            last_received_bytes = self.connection.stream.received_bytes
 
     async def _ping_with_timeout(self) -> None:
-        timeout_s = self._round_trips.extend(PONG_TIMEOUT_S, self.peer.node_id)
+        timeout_s = self.round_trips.extend(PONG_TIMEOUT_S, self.peer.node_id)
         with trio.move_on_after(timeout_s) as scope:
-            await self._connection.ping()
+            await self.connection.ping()
         if scope.cancelled_caught:
             raise NodeUnreachable(f"lost connection to {self.peer.remote}: ping timed out")
         self._awaiting_traffic = False
