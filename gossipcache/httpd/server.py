@@ -12,6 +12,7 @@ import socket
 import ssl
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import dataclass
 
 import h11
 import trio
@@ -79,6 +80,7 @@ class _BatchListener(trio.abc.Listener[trio.SocketStream]):
         await self._listener.aclose()
 
 
+@dataclass
 class HttpServer:
     """An HTTP/1.1 server that calls `handler` for each request and `on_error` if it raises.
 
@@ -89,17 +91,12 @@ class HttpServer:
     for its current request. Pass `tls` to serve HTTPS.
     """
 
-    def __init__(
-        self,
-        handler: Handler,
-        on_error: ErrorHandler,
-        max_connections: int = MAX_CONNECTIONS,
-        tls: ssl.SSLContext | None = None,
-    ) -> None:
-        self._handler = handler
-        self._on_error = on_error
-        self._max_connections = max_connections
-        self._tls = tls
+    handler: Handler
+    on_error: ErrorHandler
+    max_connections: int = MAX_CONNECTIONS
+    tls: ssl.SSLContext | None = None
+
+    def __post_init__(self) -> None:
         self._limiters: dict[int | None, ConnectionLimiter] = {}
         """Keyed by uid. All TCP clients share the key None."""
         self._unauthenticated = UnauthenticatedPool()
@@ -119,9 +116,9 @@ class HttpServer:
             if is_unix_socket:
                 stream.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, UNIX_SEND_BUFFER_BYTES)
                 user = get_peer_uid(stream.getsockopt)
-            slots = self._limiters.setdefault(user, ConnectionLimiter(self._max_connections))
+            slots = self._limiters.setdefault(user, ConnectionLimiter(self.max_connections))
             connection = ServerConnection(
-                stream, is_unix_socket, slots, self._unauthenticated, self._tls
+                stream, is_unix_socket, slots, self._unauthenticated, self.tls
             )
             try:
                 with connection.cancel_scope:
@@ -216,21 +213,21 @@ class HttpServer:
     async def _run_handler_reporting_errors(self, exchange: Exchange) -> None:
         try:
             try:
-                await self._handler(exchange)
+                await self.handler(exchange)
             except ExceptionGroup as group:
                 raise leaf_exceptions(group)[0] from group
         except GossipcacheError as error:
-            await self._on_error(exchange, error)
+            await self.on_error(exchange, error)
         except DISCONNECT_ERRORS:
             raise
         except OSError as error:
             _log.warning("request failed with an OS error", exc_info=error)
-            await self._on_error(exchange, from_os_error(error))
+            await self.on_error(exchange, from_os_error(error))
         except Exception as error:
             if not is_thread_limit(error):
                 _log.exception("request handler failed")
             is_local_user = exchange.request.user is not None
-            await self._on_error(exchange, convert_exception(error, is_for_owner=is_local_user))
+            await self.on_error(exchange, convert_exception(error, is_for_owner=is_local_user))
         except BaseException:  # Cancelled, possibly wrapped in a group by a nursery.
             if exchange.is_disconnected:
                 raise
@@ -241,5 +238,5 @@ class HttpServer:
                 trio.move_on_after(FINAL_RESPONSE_TIMEOUT_S, shield=True),
                 suppress(*DISCONNECT_ERRORS),
             ):
-                await self._on_error(exchange, stopping)
+                await self.on_error(exchange, stopping)
             raise
