@@ -185,7 +185,9 @@ async def _serve_until_stopped(
     async def drain_and_stop(node: Node) -> None:
         await draining.wait()
         _log.info("draining")
-        await run_and_log_errors(node.metrics, "draining", node.drain_before_stop, drain_timeout_s)
+        await run_and_log_errors(
+            node.metrics, "draining", node.services.drainer.drain_before_stop, drain_timeout_s
+        )
         stopping.set()
 
     async with trio.open_nursery() as outer:

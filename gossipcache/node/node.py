@@ -1,7 +1,7 @@
 """The `Node` class, which is shared by the daemon, embedding applications and the simulator.
 
-Four operations of an export bypass it. Only the daemon needs them, so its handlers call
-`services.updates` directly:
+Operations that only the daemon needs bypass it: the daemon calls `services` directly. Among them
+are four operations of an export, in `services.updates`:
 
 - `write_outline` describes content, so that a client can compare it with an output.
 - `copy_ranges` copies the ranges that the output lacks.
@@ -208,17 +208,9 @@ class Node:
     create_once = _delegate(lambda services: services.once.create_once)
     open_reader = _delegate(lambda services: services.readers.open_reader)
     wait_for_version = _delegate(lambda services: services.inspector.wait_for_version)
-    diagnose_availability = _delegate(lambda services: services.inspector.diagnose_availability)
-    list_transfers = _delegate(lambda services: services.inspector.list_transfers)
-    list_changes = _delegate(lambda services: services.inspector.list_changes)
-    drain_before_stop = _delegate(lambda services: services.drainer.drain_before_stop)
-    find_unreplicated = _delegate(lambda services: services.drainer.find_unreplicated)
     list_tasks = _delegate(lambda services: services.maintenance.list_tasks)
-    list_mirrored = _delegate(lambda services: services.mirrored.list_upstreams)
     measure_usage = _delegate(lambda services: services.maintenance.measure_usage)
-    look_up_stored_tasks = _delegate(lambda services: services.maintenance.look_up)
     unpin = _delegate(lambda services: services.pins.unpin)
-    list_pins = _delegate(lambda services: services.pins.list_pins)
     verify = _delegate(lambda services: services.maintenance.verify)
     gc = _delegate(lambda services: services.sweeper.sweep_and_collect_garbage)
 
@@ -343,9 +335,6 @@ class Node:
 
     # Cluster policy
 
-    cluster_policy = _delegate(lambda services: services.admin.describe_policy)
-    change_cluster_policy = _delegate(lambda services: services.admin.change_policy)
-    create_invite = _delegate(lambda services: services.admin.create_invite)
     revoke = _delegate(lambda services: services.admin.revoke)
     forget = _delegate(lambda services: services.forgetter.forget)
     recover = _delegate(lambda services: services.recovery.recover)
@@ -354,15 +343,9 @@ class Node:
 
     status = _delegate(lambda services: services.status.describe_node)
     members = _delegate(lambda services: services.status.list_members)
-    wait_for_members = _delegate(lambda services: services.status.wait_for_members)
     describe_ring = _delegate(lambda services: services.status.describe_ring)
     list_problems = _delegate(lambda services: services.status.list_problems)
     name_offline_machines = _delegate(lambda services: services.status.name_offline_machines)
-    collect_metrics = _delegate(lambda services: services.status.collect_metrics)
-    collect_overview = _delegate(lambda services: services.status_poller.collect)
-    measure_clock_offsets = _delegate(lambda services: services.health.measure_clock_skews)
-    check_paths = _delegate(lambda services: services.health.check_paths)
-    check_reachability = _delegate(lambda services: services.health.check_reachability)
 
     async def wait_for_join(self, timeout_s: float) -> bool:
         """Return whether this node's attempt to join the cluster finishes within `timeout_s`."""

@@ -30,7 +30,7 @@ def test_audit_log_records_each_mutating_command(
         await world.node("n1").push(PushRequest(query("k"), ("n2", "zone=")))
         await world.node("n2").delete(make_delete_request("k", local=True))
         await world.node("n1").delete(make_delete_request("k"))
-        await world.node("n0").change_cluster_policy(admission="closed")
+        await world.node("n0").services.admin.change_policy(admission="closed")
 
     caplog.set_level(logging.INFO, "gossipcache.audit")
     run_in_cluster(test)

@@ -56,7 +56,7 @@ def test_gauges_report_store_and_members() -> None:
         path = world.machines["n0"].write_user_file("in", CONTENT)
         request = make_import_request(path, "k")
         await world.run_on_node("n0", partial(SimNode.import_file, request=request))
-        await world.node("n0").collect_metrics()
+        await world.node("n0").services.status.collect_metrics()
         read = partial(read_sample, world, "n0")
         assert read("members", state="alive") == 3
         assert (read("entries"), read("downloads")) == (1, 0)

@@ -68,7 +68,7 @@ def test_each_command_succeeds_when_a_laptop_is_slow(
             world.fabric.add_impairment(Impairment(targets=targets, full_backlog=True))
         await delay_uplink(world, laptop)
         if peers:  # Nobody probes a peer, so only a request can show that it is slow.
-            await world.run_on_node("n0", lambda node: node.measure_clock_offsets())
+            await world.run_on_node("n0", lambda node: node.services.health.measure_clock_skews())
         await run_each_command(world, writer=laptop, reader="n0")
         await run_each_command(world, writer="n0", reader=laptop)
 

@@ -83,13 +83,15 @@ class AttackScenario:
 
     def policy_numbers(self) -> set[int]:
         """Return the policy numbers in effect on the honest nodes."""
-        return {self.world.node(name).cluster_policy().number for name in self.honest}
+        return {
+            self.world.node(name).services.admin.describe_policy().number for name in self.honest
+        }
 
     async def amend_policy(self, on: str, **changes: object) -> PolicyUpdate:
         """Amend the policy on node `on`, wait for it to propagate and return the update."""
         policy = self.world.node(on).services.policy
         await self.world.run_on_node(on, lambda _node: policy.amend_policy(**changes))
-        number = self.world.node(on).cluster_policy().number
+        number = self.world.node(on).services.admin.describe_policy().number
         await self.world.expect_eventually(
             "all know the policy",
             lambda: self.policy_numbers() == {number},

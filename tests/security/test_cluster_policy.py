@@ -140,7 +140,9 @@ def test_concurrent_revocations_are_both_applied() -> None:
                 nursery.start_soon(partial(_revoke, cluster, name, node))
 
         def both_are_known() -> bool:
-            views = [cluster.world.node(name).cluster_policy() for name in cluster.honest]
+            views = [
+                cluster.world.node(name).services.admin.describe_policy() for name in cluster.honest
+            ]
             return all(view.revoked_nodes == (first.hex(), second.hex()) for view in views)
 
         await cluster.world.expect_eventually("all know both", both_are_known, within_s=30.0)
@@ -164,7 +166,9 @@ def test_invite_revocation_propagates_when_policies_have_same_number() -> None:
         await trio.sleep(90.0)
         assert world.has_converged()
         for name in cluster.honest:
-            assert world.node(name).cluster_policy().closed_invites == tuple(sorted(leaked))
+            assert world.node(name).services.admin.describe_policy().closed_invites == tuple(
+                sorted(leaked)
+            )
 
     run_scenario(test)
 
@@ -201,11 +205,11 @@ def test_peer_cannot_change_policy_or_invite() -> None:
         peer = await start_with_peer(cluster)
         with pytest.raises(NotPermitted):
             await cluster.world.run_on_node(
-                peer.name, lambda node: node.change_cluster_policy(admission="closed")
+                peer.name, lambda node: node.services.admin.change_policy(admission="closed")
             )
         with pytest.raises(NotPermitted):
             await cluster.world.run_on_node(
-                peer.name, lambda node: node.create_invite(InviteRole.AUTO, None)
+                peer.name, lambda node: node.services.admin.create_invite(InviteRole.AUTO, None)
             )
 
     run_scenario(test)

@@ -69,12 +69,12 @@ def test_delete_local_frees_mirrored_model(run_mirror: ScenarioRunner, gateway: 
 @pytest.mark.slow
 def test_mirrored_model_is_one_row_until_deleted(run_mirror: ScenarioRunner) -> None:
     async def check(node: SimNode) -> None:
-        [row] = await node.list_mirrored("lab/")
+        [row] = await node.services.mirrored.list_upstreams("lab/")
         assert (row.name, row.kind) == (CID, "mirror")
         assert row.size >= MODEL_BYTES
-        assert await node.list_mirrored("other/") == ()
+        assert await node.services.mirrored.list_upstreams("other/") == ()
         await delete_model(node, local=False)
-        assert await node.list_mirrored("") == ()
+        assert await node.services.mirrored.list_upstreams("") == ()
         with pytest.raises(EntryNotFound):
             await delete_model(node, local=False)
 
@@ -97,7 +97,7 @@ def test_delete_removes_whole_model_when_holder_has_just_gone_to_sleep(
         with trio.fail_after(request.timeout_s + 1):
             result = await node.delete(request, or_mirrored=True)
         assert {copy.name: copy.dropped for copy in result.copies} == {SCHEDULER: True, PEER: False}
-        assert await node.list_mirrored("") == ()
+        assert await node.services.mirrored.list_upstreams("") == ()
 
     async def test(scenario: MirrorScenario) -> None:
         world = scenario.cluster.world

@@ -147,7 +147,9 @@ def test_forget_after_applies_only_when_majority_is_left(
     dead_count: int, is_forgotten: bool
 ) -> None:
     async def test(world: SimCluster) -> None:
-        await world.run_on_node("n0", lambda node: node.change_cluster_policy(forget_after_s=60))
+        await world.run_on_node(
+            "n0", lambda node: node.services.admin.change_policy(forget_after_s=60)
+        )
         await trio.sleep(5.0)
         for name in world.running_names()[-dead_count:]:
             await world.kill(name)

@@ -18,7 +18,9 @@ from tests.node.harness import SimCluster, make_import_request, run_in_cluster
 
 def test_clock_offset_is_within_error_bound_when_clocks_agree() -> None:
     async def test(world: SimCluster) -> None:
-        views = await world.run_on_node("n0", lambda node: node.measure_clock_offsets())
+        views = await world.run_on_node(
+            "n0", lambda node: node.services.health.measure_clock_skews()
+        )
         assert sorted(view.name for view in views) == ["n1", "n2"]
         assert all(abs(view.skew_s) <= view.within_s + 0.001 for view in views)
 
@@ -28,7 +30,9 @@ def test_clock_offset_is_within_error_bound_when_clocks_agree() -> None:
 def test_clock_offsets_omit_unresponsive_members() -> None:
     async def test(world: SimCluster) -> None:
         await world.kill("n2")
-        views = await world.run_on_node("n0", lambda node: node.measure_clock_offsets())
+        views = await world.run_on_node(
+            "n0", lambda node: node.services.health.measure_clock_skews()
+        )
         assert [view.name for view in views] == ["n1"]
 
     run_in_cluster(test)
@@ -40,7 +44,9 @@ def test_reachability_check_detects_blocked_udp(blocked: bool) -> None:
     async def test(world: SimCluster) -> None:
         if blocked:
             await FaultInjector(world).inject(DatagramsBlocked(node="n0", for_s=100.0))
-        views = await world.run_on_node("n0", lambda node: node.check_reachability())
+        views = await world.run_on_node(
+            "n0", lambda node: node.services.health.check_reachability()
+        )
         found = [(view.name, view.failure, view.datagrams) for view in views]
         assert sorted(found) == [("n1", "", not blocked), ("n2", "", not blocked)]
 
@@ -52,7 +58,7 @@ def test_path_check_reports_black_hole_but_omits_unreachable_member() -> None:
     async def test(world: SimCluster) -> None:
         await FaultInjector(world).inject(MtuBlackHole(node="n1", mtu_bytes=1400, for_s=100.0))
         await FaultInjector(world).inject(Isolation(node="n2", for_s=100.0))
-        views = await world.run_on_node("n0", lambda node: node.check_paths())
+        views = await world.run_on_node("n0", lambda node: node.services.health.check_paths())
         assert {view.name: view.ok for view in views} == {"n1": False, "n3": True}
 
     run_in_cluster(test, nodes=4)

@@ -27,7 +27,7 @@ SIZE = 2**20
 
 
 async def collect(world: SimCluster, machine: str = "n0") -> ClusterOverview:
-    return await world.run_on_node(machine, lambda node: node.collect_overview())
+    return await world.run_on_node(machine, lambda node: node.services.status_poller.collect())
 
 
 def find(result: ClusterOverview, name: str) -> MemberOverview:

@@ -68,7 +68,7 @@ def test_recover_trusts_only_named_members_and_keeps_files() -> None:
         await world.start_all(world.machines)
         await assert_cluster_works(world, expected)
         await amend_policy(world, "n5", admission="closed")
-        assert world.node("n1").cluster_policy().admission == "closed"
+        assert world.node("n1").services.admin.describe_policy().admission == "closed"
 
     run_in_cluster(test, nodes=5, peers=1)
 
@@ -134,7 +134,7 @@ def test_recover_voids_policy_when_thief_has_filled_it() -> None:
         await assert_cluster_works(world, {"n0": True, "n1": False, "n3": False})
         await world.run_on_node("n0", lambda node: node.revoke("n3"))
         await trio.sleep(5.0)
-        policy = world.node("n1").cluster_policy()
+        policy = world.node("n1").services.admin.describe_policy()
         assert (policy.encryption, policy.admission, policy.grants) == ("on", "open", ())
         assert set(policy.revoked_nodes) == {node_id(world, "n2"), node_id(world, "n3")}
 
@@ -167,7 +167,9 @@ def test_recover_keeps_revoked_member_out_and_grants_when_asked() -> None:
         await world.run_on_node("n0", lambda node: node.revoke("n1"))
         await recover(world, "n0", keep_grants=True)
         await assert_cluster_works(world, {"n0": True, "n2": False})
-        assert [grant.prefix for grant in world.node("n2").cluster_policy().grants] == ["models/"]
+        assert [
+            grant.prefix for grant in world.node("n2").services.admin.describe_policy().grants
+        ] == ["models/"]
 
     run_in_cluster(test, nodes=1, peers=2)
 

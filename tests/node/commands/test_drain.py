@@ -334,12 +334,16 @@ def test_find_unreplicated_lists_tasks_without_other_copies() -> None:
             await world.import_content("n0", cid, SIZE)
         await world.import_content("n0", "mirrored", SIZE, retention="cache")
         await world.export("n1", "shared", sync=True)
-        found = await world.run_on_node("n0", lambda node: node.find_unreplicated())
+        found = await world.run_on_node(
+            "n0", lambda node: node.services.drainer.find_unreplicated()
+        )
         assert ([task.name for task in found.entries], found.unchecked) == (["a", "b"], 0)
         for name in ("n1", "n2"):
             await world.kill(name)
         await world.wait_converged(1)
-        found = await world.run_on_node("n0", lambda node: node.find_unreplicated())
+        found = await world.run_on_node(
+            "n0", lambda node: node.services.drainer.find_unreplicated()
+        )
         assert found.entries == (), "nobody is left who could want them"
 
     run_in_cluster(test)

@@ -22,7 +22,9 @@ async def terminate(world: SimCluster, *names: str, timeout_s: float = TIMEOUT_S
     """Drain and stop nodes concurrently, as SIGTERM does."""
 
     async def drain_and_stop(name: str) -> None:
-        await world.run_on_node(name, lambda node: node.drain_before_stop(timeout_s))
+        await world.run_on_node(
+            name, lambda node: node.services.drainer.drain_before_stop(timeout_s)
+        )
         await world.stop(name)
 
     async with trio.open_nursery() as nursery:
@@ -82,7 +84,9 @@ def test_scale_down_does_not_rely_on_node_that_is_still_draining() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "shared", SIZE)
         await world.export("n1", "shared", sync=True)
-        await world.run_on_node("n0", lambda node: node.drain_before_stop(TIMEOUT_S))
+        await world.run_on_node(
+            "n0", lambda node: node.services.drainer.drain_before_stop(TIMEOUT_S)
+        )
         await terminate(world, "n1")
         await world.stop("n0")
         await expect_quorum(world, "shared")
@@ -112,7 +116,9 @@ def test_scale_down_keeps_quorum_when_node_is_still_joining(moment: str) -> None
 def test_eviction_does_not_rely_on_node_that_is_still_draining() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "shared", SIZE)
-        await world.run_on_node("n0", lambda node: node.drain_before_stop(TIMEOUT_S))
+        await world.run_on_node(
+            "n0", lambda node: node.services.drainer.drain_before_stop(TIMEOUT_S)
+        )
         assert not await delete_local(world, "n1", "shared")
 
     run_in_cluster(test, nodes=2)

@@ -193,9 +193,11 @@ def test_repair_succeeds_on_retry_after_write_error() -> None:
 
 def test_wait_for_members_timeout_reports_live_count() -> None:
     async def test(world: SimCluster) -> None:
-        assert len(await world.node("n0").wait_for_members(3, 1.0)) == 3
+        assert len(await world.node("n0").services.status.wait_for_members(3, 1.0)) == 3
         with pytest.raises(TimedOut, match=r"\b3\b"):
-            await world.run_on_node("n0", lambda node: node.wait_for_members(4, 1.0))
+            await world.run_on_node(
+                "n0", lambda node: node.services.status.wait_for_members(4, 1.0)
+            )
 
     run_in_cluster(test)
 
@@ -221,7 +223,9 @@ def test_look_up_reports_deletion_when_issued_on_another_node() -> None:
             await world.export("n1", cid)
         await world.delete("n0", "deleted")
         task_ids = [derive_task_id(cid, "").hex() for cid in ("kept", "deleted", "elsewhere")]
-        found = await world.run_on_node("n1", lambda node: node.look_up_stored_tasks(task_ids))
+        found = await world.run_on_node(
+            "n1", lambda node: node.services.maintenance.look_up(task_ids)
+        )
         assert (found.digests, found.deleted) == ({task_ids[0]: kept.digest}, (task_ids[1],))
 
     run_in_cluster(test)

@@ -38,12 +38,12 @@ def test_list_transfers_shows_active_download_on_every_node() -> None:
         await world.run_on_node("n0", lambda node: node.push(request))
         await trio.sleep(3)
         for name in world.running_names():
-            (transfer,) = (await world.node(name).list_transfers()).transfers
+            (transfer,) = (await world.node(name).services.inspector.list_transfers()).transfers
             assert (transfer.name, transfer.size, transfer.node.name) == ("report", LONG, "n1")
             assert [source.name for source in transfer.sources] == ["n0"]
             assert 0 < transfer.pieces_present < transfer.pieces == LONG // PIECE_BYTES
         await trio.sleep(20)
-        assert (await world.node("n0").list_transfers()).transfers == ()
+        assert (await world.node("n0").services.inspector.list_transfers()).transfers == ()
 
     run_in_cluster(test, nodes=4, transfer=SLOW)
 
@@ -60,7 +60,7 @@ def test_list_changes_shows_action_and_node() -> None:
         await world.run_on_node("n2", lambda node: node.delete(make_delete_request("latest")))
         await world.kill("n1")
         await trio.sleep(2)
-        found = await world.node("n3").list_changes()
+        found = await world.node("n3").services.inspector.list_changes()
         assert summarize_changes(found.changes) == [
             ("latest", "deleted", "n2"),
             ("report", "published", "n3"),
@@ -77,7 +77,7 @@ def test_diagnose_reports_offline_holder_until_export_succeeds() -> None:
         path = world.machines["n0"].write_user_file("in", b"x" * 3 * PIECE_BYTES)
         request = make_import_request(path, "k")
         await world.run_on_node("n0", partial(SimNode.import_file, request=request))
-        found = await world.node("n1").diagnose_availability(query("k"))
+        found = await world.node("n1").services.inspector.diagnose_availability(query("k"))
         assert sorted(node.name for node in found.schedulers) == ["n0", "n1", "n2"]
         assert [(node.name, node.failure) for node in found.holders] == [("n0", "")]
         assert found.failed_export is None
@@ -85,7 +85,7 @@ def test_diagnose_reports_offline_holder_until_export_succeeds() -> None:
         await world.kill("n0")
         with pytest.raises(GossipcacheError) as caught:
             await world.run_on_node("n1", lambda node: node.export(make_export_request("k", "out")))
-        found = await world.node("n1").diagnose_availability(query("k"))
+        found = await world.node("n1").services.inspector.diagnose_availability(query("k"))
         (holder,) = found.holders
         assert holder.name == "n0"
         assert "offline" in holder.failure
@@ -96,7 +96,7 @@ def test_diagnose_reports_offline_holder_until_export_succeeds() -> None:
         world.machines["n1"].write_user_file("out", b"")
         request_again = make_export_request("k", "out", overwrite=True)
         await world.run_on_node("n1", lambda node: node.export(request_again))
-        found = await world.node("n1").diagnose_availability(query("k"))
+        found = await world.node("n1").services.inspector.diagnose_availability(query("k"))
         assert found.failed_export is None
         assert sorted(node.name for node in found.holders) == ["n0", "n1"]
 
@@ -114,7 +114,7 @@ def test_diagnose_reports_read_timeout_as_failed_export() -> None:
 
         with pytest.raises(TimedOut) as caught:
             await world.run_on_node("n1", read_slowly)
-        found = await world.node("n1").diagnose_availability(query("k"))
+        found = await world.node("n1").services.inspector.diagnose_availability(query("k"))
         assert found.failed_export is not None
         assert found.failed_export.message == caught.value.message
 
