@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -11,6 +10,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 import trio
+from cachetools import FIFOCache
 
 from gossipcache.auth.trust import TrustStore
 from gossipcache.dht.membership.absent import (
@@ -106,7 +106,7 @@ class DatagramTransport:
         self._security, self._metrics = security, metrics
         self._message_types: Any = Datagram
         self._handlers: dict[type, Callable[[Any], None]] = {}
-        self._sender_keys: OrderedDict[Address, PublicKey] = OrderedDict()
+        self._sender_keys = FIFOCache[Address, PublicKey](_MAX_CACHED_SENDER_KEYS)
         """The keys of recent senders, needed to reply to nodes that are not members yet."""
         self.datagrams: DatagramSocket | None = None
         """None while the node is offline, in which case outgoing messages are dropped."""
@@ -170,9 +170,6 @@ class DatagramTransport:
             self._metrics.datagrams_malformed.inc()
         else:
             self._sender_keys[source] = key
-            self._sender_keys.move_to_end(source)
-            if len(self._sender_keys) > _MAX_CACHED_SENDER_KEYS:
-                self._sender_keys.popitem(last=False)
             return message
         return None
 
@@ -276,10 +273,7 @@ class MembershipService:
             self.identity,
             profile,
             verifier=GossipVerifier(
-                self.trust.cluster.cluster_id,
-                authorize_roles=self.trust.authorize_member
-                if self.trust.cluster.requires_admission
-                else None,
+                self.trust.cluster.cluster_id, authorize_roles=self.trust.authorize_member
             ),
             metrics=self.metrics,
             rng=self.env.rng,

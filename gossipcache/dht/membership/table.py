@@ -154,7 +154,7 @@ class MemberTable:
         if not live:
             return None
         index = bisect_left(live, self._own_id)
-        return self._members[live[index if index < len(live) else 0]]
+        return self._members[live[index % len(live)]]
 
     def next_probe_target(self) -> Member | None:
         """Return the next scheduler in shuffled round-robin order (SWIM, section 4.3)."""
