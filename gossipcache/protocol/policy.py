@@ -34,6 +34,8 @@ MAX_POLICY_NUMBER = 2**32 - 1
 MAX_SIGNING_KEYS = 4
 
 InviteId = Annotated[bytes, Meta(min_length=INVITE_ID_BYTES, max_length=INVITE_ID_BYTES)]
+InviteIds = Annotated[tuple[InviteId, ...], Meta(max_length=MAX_REVOCATIONS)]
+GrantedRoles = Annotated[tuple[Role, ...], Meta(min_length=1, max_length=2)]
 EncodedAdmission = Annotated[bytes, Meta(max_length=MAX_ADMISSION_BYTES)]
 """An encoded `SignedAdmission`. Empty for standalone nodes, which have no cluster keys."""
 
@@ -47,7 +49,7 @@ class Admission(CompactRecord, frozen=True):
 
     cluster_id: ClusterIdBytes
     node_id: NodeIdBytes
-    roles: Annotated[tuple[Role, ...], Meta(min_length=1, max_length=2)]
+    roles: GrantedRoles
     invite: InviteId
 
 
@@ -92,9 +94,9 @@ class Policy(MapRecord, frozen=True, kw_only=True):
     """How long schedulers may be offline until a majority of the ring forgets them. 0 is never."""
     grants: Annotated[tuple[WriteGrant, ...], Meta(max_length=MAX_GRANTS)] = ()
     revoked_nodes: Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_REVOCATIONS)] = ()
-    closed_invites: Annotated[tuple[InviteId, ...], Meta(max_length=MAX_REVOCATIONS)] = ()
+    closed_invites: InviteIds = ()
     """Invite tokens that can no longer be used to join."""
-    revoked_invites: Annotated[tuple[InviteId, ...], Meta(max_length=MAX_REVOCATIONS)] = ()
+    revoked_invites: InviteIds = ()
     """Revoked invite tokens. Every node that joined with one is revoked too."""
 
 

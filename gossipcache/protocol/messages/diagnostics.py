@@ -30,10 +30,15 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from gossipcache.model.ids import MAX_CID_BYTES
 from gossipcache.protocol.codec import CompactRecord, Count, Message, NodeIdBytes
 from gossipcache.protocol.manifest import BlobIdBytes, TaskIdBytes
-from gossipcache.protocol.messages.records import MAX_HISTORY_ENTRIES, RecordRevision, Tag, TaskName
+from gossipcache.protocol.messages.records import (
+    MAX_HISTORY_ENTRIES,
+    Cid,
+    RecordRevision,
+    Tag,
+    TaskName,
+)
 from gossipcache.protocol.messages.schedule import ParentIds
 
 MAX_LISTED_TRANSFERS = 500
@@ -92,7 +97,7 @@ class AvailabilityRequest(Message, frozen=True, kw_only=True, tag="ask_cause"):
     """
 
     task_id: TaskIdBytes
-    cid: Annotated[str, Meta(max_length=MAX_CID_BYTES)]
+    cid: Cid
     blob_id: BlobIdBytes | None = None
 
 

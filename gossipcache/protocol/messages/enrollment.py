@@ -11,9 +11,8 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from gossipcache.model.config import Role
 from gossipcache.protocol.codec import CompactRecord, MapRecord, Message
-from gossipcache.protocol.policy import EncodedAdmission
+from gossipcache.protocol.policy import EncodedAdmission, GrantedRoles
 from gossipcache.protocol.signing import Signed
 
 JOIN_DOMAIN = b"gossipcache/join/1"
@@ -30,7 +29,7 @@ class IssuedCredentials(MapRecord, frozen=True, kw_only=True):
 
     chain: Pem
     admission: EncodedAdmission
-    roles: Annotated[tuple[Role, ...], Meta(min_length=1, max_length=2)]
+    roles: GrantedRoles
     signing_keys: Signed
     policy: Signed
     signing_seed: Annotated[bytes, Meta(max_length=32)] = b""

@@ -7,7 +7,7 @@ and accusers sign their accusations, so the nodes that forward them need not be 
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Literal, TypeVar
 
 from msgspec import Meta, field
 
@@ -27,6 +27,8 @@ MemberPhase = Literal["joining", "active", "left"]
 DiskFault = Literal["", "full", "hung", "failing"]
 Verdict = Literal["suspect", "dead"]
 MemberState = Literal["alive", "suspect", "dead", "left"]
+ProtocolVersion = Annotated[int, Meta(ge=1, le=2**16)]
+MemberListDigest = Annotated[bytes, Meta(min_length=16, max_length=16)]
 SequenceNumber = Annotated[int, Meta(ge=0, le=2**32 - 1)]
 NodeIdCursor = Annotated[bytes, Meta(max_length=16)]
 """One end of a range of node IDs. An empty value means that the range is unbounded on that side."""
@@ -50,8 +52,8 @@ class MemberRecord(CompactRecord, frozen=True):
     hosts: MemberHosts
     port: Annotated[int, Meta(ge=0, le=65535)]
     roles: Annotated[tuple[Literal["peer", "scheduler"], ...], Meta(max_length=2)]
-    protocol_min: Annotated[int, Meta(ge=1, le=2**16)]
-    protocol_max: Annotated[int, Meta(ge=1, le=2**16)]
+    protocol_min: ProtocolVersion
+    protocol_max: ProtocolVersion
     zone: Annotated[str, Meta(max_length=32)]
     admission: EncodedAdmission
     disk_fault: DiskFault
@@ -73,8 +75,11 @@ class Accusation(CompactRecord, frozen=True):
     signature: Signature
 
 
-MemberRecords = Annotated[tuple[Signed, ...], Meta(max_length=MAX_PAGE_ENTRIES)]
-Accusations = Annotated[tuple[Accusation, ...], Meta(max_length=MAX_PAGE_ENTRIES)]
+T = TypeVar("T")
+
+Page = Annotated[tuple[T, ...], Meta(max_length=MAX_PAGE_ENTRIES)]
+MemberRecords = Page[Signed]
+Accusations = Page[Accusation]
 
 
 class Gossip(Message, frozen=True, kw_only=True, tag="g"):
@@ -153,7 +158,7 @@ class LeaseRenewalRequest(Message, frozen=True, kw_only=True, tag="lease-renewal
     """
 
     incarnation: Count
-    digest: Annotated[bytes, Meta(min_length=16, max_length=16)]
+    digest: MemberListDigest
 
 
 class LeaseRenewalResponse(Message, frozen=True, kw_only=True, tag="lease-renewed"):
@@ -164,7 +169,7 @@ class LeaseRenewalResponse(Message, frozen=True, kw_only=True, tag="lease-renewe
     is false, the scheduler lacks the peer's record and the peer starts a push/pull.
     """
 
-    digest: Annotated[bytes, Meta(min_length=16, max_length=16)]
+    digest: MemberListDigest
     is_known: bool
     records: MemberRecords
     accusations: Accusations
@@ -178,7 +183,7 @@ class SyncOpenRequest(Message, frozen=True, kw_only=True, tag="sync-open"):
     """
 
     cluster_id: ClusterIdBytes
-    digest: Annotated[bytes, Meta(min_length=16, max_length=16)]
+    digest: MemberListDigest
     record: Signed
     policy_digest: Count = 0
     copy: Signed | None = None
@@ -208,7 +213,7 @@ class SyncRangeRequest(Message, frozen=True, kw_only=True, tag="sync-range"):
 
     start: NodeIdCursor
     end: NodeIdCursor
-    entries: Annotated[tuple[SyncEntry, ...], Meta(max_length=MAX_PAGE_ENTRIES)]
+    entries: Page[SyncEntry]
 
 
 class SyncRangeResponse(Message, frozen=True, kw_only=True, tag="sync-diff"):
@@ -221,7 +226,7 @@ class SyncRangeResponse(Message, frozen=True, kw_only=True, tag="sync-diff"):
     until: NodeIdCursor
     records: MemberRecords
     accusations: Accusations
-    wanted: Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_PAGE_ENTRIES)]
+    wanted: Page[NodeIdBytes]
 
 
 class SyncPush(Message, frozen=True, kw_only=True, tag="sync-push"):

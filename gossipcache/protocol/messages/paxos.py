@@ -15,7 +15,7 @@ from msgspec import Meta
 from gossipcache.model.ids import TASK_ID_BYTES, TaskId
 from gossipcache.protocol.codec import CompactRecord, Count, Message, NodeIdBytes
 from gossipcache.protocol.manifest import TaskIdBytes
-from gossipcache.protocol.messages.records import MAX_TASKS_PER_MESSAGE, EncodedRecord, Epoch
+from gossipcache.protocol.messages.records import Batch, EncodedRecord, Epoch
 
 MAX_PREVIOUS_RINGS = 16
 MAX_SCHEDULERS = 1000
@@ -24,7 +24,7 @@ FINGERPRINT_BYTES = 8
 
 RegisterKey = Annotated[TaskId, Meta(max_length=TASK_ID_BYTES)]
 """A task ID, or empty for the register that holds the next ring."""
-RegisterKeys = Annotated[tuple[RegisterKey, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
+RegisterKeys = Batch[RegisterKey]
 Cursor = Annotated[bytes, Meta(max_length=TASK_ID_BYTES)]
 """A task ID that delimits a range of records, or empty for no limit."""
 Fingerprint = Annotated[bytes, Meta(max_length=FINGERPRINT_BYTES)]
@@ -131,7 +131,7 @@ class PaxosAcceptRequest(Message, frozen=True, kw_only=True, tag="accept_registe
 
     ring: VersionedRing
     ballot: Ballot
-    proposals: Annotated[tuple[Proposal, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
+    proposals: Batch[Proposal]
 
 
 class RegisterResult(CompactRecord, frozen=True):
@@ -153,7 +153,7 @@ class PaxosResponse(Message, frozen=True, kw_only=True, tag="registers_answer"):
     """
 
     ring: VersionedRing | None = None
-    answers: Annotated[tuple[RegisterResult, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)] = ()
+    answers: Batch[RegisterResult] = ()
     wall_s: Count = 0
     forgotten: Count = 0
 

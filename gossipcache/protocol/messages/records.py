@@ -57,17 +57,19 @@ MAX_RECORD_BYTES = 48 * 1024
 MAX_HISTORY_ENTRIES = 8
 WRITE_ID_BYTES = 8
 
-TaskIdBatch = Annotated[tuple[TaskIdBytes, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
+T = TypeVar("T")
+
+Batch = Annotated[tuple[T, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
+"""One item for each task of a message."""
+TaskIdBatch = Batch[TaskIdBytes]
 EncodedRecord = Annotated[bytes, Meta(max_length=MAX_RECORD_BYTES)]
 """An encoded `RecordValue`, or empty if the record does not exist."""
 WriteId = Annotated[bytes, Meta(min_length=WRITE_ID_BYTES, max_length=WRITE_ID_BYTES)]
+DigestText = Annotated[str, Meta(max_length=80)]
 ErrorCode = Annotated[str, Meta(max_length=40)]
 """An error code, or empty on success."""
 Epoch = Count
 """A succession of rings in which records are linearizable (see `dht.records.epoch`), or 0."""
-
-
-T = TypeVar("T")
 
 
 def split_into_messages(
@@ -95,7 +97,7 @@ class RecordRevision(CompactRecord, frozen=True):
     at_s: Count
     """The Unix time of the write, according to a scheduler's clock."""
     publisher: NodeIdBytes
-    digest: Annotated[str, Meta(max_length=80)]
+    digest: DigestText
     write_id: WriteId
     generation: Count = 0
     """The generation of the manifest that was published or renewed, or 0 for a deletion."""
@@ -132,7 +134,7 @@ class IfAbsent(CompactRecord, frozen=True, tag="absent"):
 class IfDigest(CompactRecord, frozen=True, tag="digest"):
     """The condition that the task's content has this digest."""
 
-    digest: Annotated[str, Meta(max_length=80)]
+    digest: DigestText
 
 
 class IfVersion(CompactRecord, frozen=True, tag="version"):
@@ -195,7 +197,7 @@ class ReadRecordsResponse(Message, frozen=True, kw_only=True, tag="records_read"
     only one scheduler.
     """
 
-    values: Annotated[tuple[EncodedRecord | None, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
+    values: Batch[EncodedRecord | None]
     wall_s: Count
     latest_wall_s: Count
     is_time_confirmed: bool
@@ -225,7 +227,7 @@ class PeekedRecord(CompactRecord, frozen=True):
 class PeekRecordsResponse(Message, frozen=True, kw_only=True, tag="records_peeked"):
     """The requested records, in request order, truncated to fit in one message."""
 
-    records: Annotated[tuple[PeekedRecord, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
+    records: Batch[PeekedRecord]
 
 
 class RecordOffer(CompactRecord, frozen=True):
@@ -241,7 +243,7 @@ class RecordOffer(CompactRecord, frozen=True):
 class OfferRecordsRequest(Message, frozen=True, kw_only=True, tag="offer_records"):
     """A request to serve writes from memory for as long as their records are degraded."""
 
-    offers: Annotated[tuple[RecordOffer, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
+    offers: Batch[RecordOffer]
 
 
 class OfferRecordsResponse(Message, frozen=True, kw_only=True, tag="records_offered"):
@@ -276,7 +278,7 @@ class WatchRecordResponse(Message, frozen=True, kw_only=True, tag="version_known
 class WriteRecordsRequest(Message, frozen=True, kw_only=True, tag="write_records"):
     """A request to apply a batch of record changes."""
 
-    changes: Annotated[tuple[RecordChange, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
+    changes: Batch[RecordChange]
 
 
 class WriteResult(CompactRecord, frozen=True):
@@ -295,7 +297,7 @@ class WriteResult(CompactRecord, frozen=True):
 class WriteRecordsResponse(Message, frozen=True, kw_only=True, tag="records_written"):
     """The result of each change, in request order, truncated to fit in one message."""
 
-    results: Annotated[tuple[WriteResult, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
+    results: Batch[WriteResult]
     epoch: Epoch
 
 
@@ -348,7 +350,7 @@ class ListedTask(CompactRecord, frozen=True):
     holders: Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_LISTED_HOLDERS)]
     """The IDs of up to eight of the nodes with a complete copy."""
     kind: Literal["file", "tree", "index"] = "file"
-    digest: Annotated[str, Meta(max_length=80)] = ""
+    digest: DigestText = ""
     etag: Annotated[str, Meta(max_length=MAX_LISTED_ETAG_BYTES)] = ""
     """The "etag" in the manifest's metadata, if any."""
     retention: Retention = "keep"

@@ -36,7 +36,7 @@ from msgspec import Meta
 from gossipcache.model.fields import Digest
 from gossipcache.protocol.codec import CompactRecord, Count, Message, NodeIdBytes
 from gossipcache.protocol.manifest import MAX_PIECES, BlobIdBytes
-from gossipcache.protocol.messages.records import MAX_TASKS_PER_MESSAGE
+from gossipcache.protocol.messages.records import Batch
 
 MAX_PAGE_BYTES = 32 * 1024
 MAX_HAVE_BYTES = 32 * 1024
@@ -47,6 +47,8 @@ MAX_OUTSTANDING_REQUESTS = 64
 
 RequestId = Annotated[int, Meta(ge=1, le=2**32 - 1)]
 PieceIndex = Annotated[int, Meta(ge=0, le=MAX_PIECES - 1)]
+RequestedPieceCount = Annotated[int, Meta(ge=1, le=MAX_PIECES_PER_REQUEST)]
+TreeLevel = Annotated[int, Meta(ge=0, le=7)]
 BlobRefusalCode = Literal["not_found", "damaged", "unreadable", "busy"]
 """Why a parent refused a blob: the blob or piece is missing, the copy is corrupt, the disk failed,
 or the parent is at capacity."""
@@ -108,7 +110,7 @@ class Want(Have, frozen=True, kw_only=True, tag="want"):
 class DigestPageRequest(Message, frozen=True, kw_only=True, tag="get_pages"):
     """A child's request for `count` pages of one digest tree level, starting at page `first`."""
 
-    level: Annotated[int, Meta(ge=0, le=7)]
+    level: TreeLevel
     first: PieceIndex
     count: Annotated[int, Meta(ge=1, le=MAX_PAGES_PER_REQUEST)]
 
@@ -116,7 +118,7 @@ class DigestPageRequest(Message, frozen=True, kw_only=True, tag="get_pages"):
 class DigestPageResponse(Message, frozen=True, kw_only=True, tag="page"):
     """One of the pages requested by `DigestPageRequest`."""
 
-    level: Annotated[int, Meta(ge=0, le=7)]
+    level: TreeLevel
     index: PieceIndex
     data: Annotated[bytes, Meta(max_length=MAX_PAGE_BYTES)]
 
@@ -130,7 +132,7 @@ class PieceRequest(Message, frozen=True, kw_only=True, tag="request_piece"):
 
     request_id: RequestId
     index: PieceIndex
-    count: Annotated[int, Meta(ge=1, le=MAX_PIECES_PER_REQUEST)] = 1
+    count: RequestedPieceCount = 1
 
 
 class PieceQueued(Message, frozen=True, kw_only=True, tag="piece_queued"):
@@ -182,7 +184,7 @@ class CorruptionNotification(Message, frozen=True, kw_only=True, tag="corruption
 
     blob_id: BlobIdBytes
     index: PieceIndex
-    count: Annotated[int, Meta(ge=1, le=MAX_PIECES_PER_REQUEST)]
+    count: RequestedPieceCount
 
 
 MAX_INLINE_CONTENT_BYTES = 64 * 1024
@@ -191,11 +193,13 @@ MAX_INLINE_BLOB_BYTES = 256 * 1024
 """The largest blob that is fetched inline, in several responses if necessary."""
 MAX_SUGGESTED_HOLDERS = 4
 
+InlineData = Annotated[bytes, Meta(max_length=MAX_INLINE_CONTENT_BYTES)]
+
 
 class InlineContentRequest(Message, frozen=True, kw_only=True, tag="get_contents"):
     """A request to a replica or holder for a batch of small blobs."""
 
-    ids: Annotated[tuple[Digest, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
+    ids: Batch[Digest]
     by_task: bool
     """Whether `ids` are task ids rather than blob ids, which saves waiting for the records."""
 
@@ -209,14 +213,14 @@ class InlineContentEntry(CompactRecord, frozen=True):
     """
 
     blob_id: Digest | None
-    data: Annotated[bytes, Meta(max_length=MAX_INLINE_CONTENT_BYTES)] | None
+    data: InlineData | None
     holders: Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_SUGGESTED_HOLDERS)]
 
 
 class InlineContentResponse(Message, frozen=True, kw_only=True, tag="contents"):
     """The requested content, in request order, truncated to fit in one message."""
 
-    contents: Annotated[tuple[InlineContentEntry, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
+    contents: Batch[InlineContentEntry]
 
 
 class InlinePartRequest(Message, frozen=True, kw_only=True, tag="get_part"):
@@ -229,7 +233,7 @@ class InlinePartRequest(Message, frozen=True, kw_only=True, tag="get_part"):
 class InlinePartResponse(Message, frozen=True, kw_only=True, tag="part"):
     """The part, which is shorter at the end of the blob. The receiver verifies the whole blob."""
 
-    data: Annotated[bytes, Meta(max_length=MAX_INLINE_CONTENT_BYTES)]
+    data: InlineData
 
 
 class DownloadRateRequest(Message, frozen=True, kw_only=True, tag="download_rate"):
@@ -261,4 +265,4 @@ class SpoolReadRequest(Message, frozen=True, kw_only=True, tag="read_spool"):
 class SpoolReadResponse(Message, frozen=True, kw_only=True, tag="spool_data"):
     """The first bytes of the requested range. It is empty if none arrived within a second."""
 
-    data: Annotated[bytes, Meta(max_length=MAX_INLINE_CONTENT_BYTES)]
+    data: InlineData
