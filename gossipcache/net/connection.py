@@ -35,8 +35,8 @@ from gossipcache.net.interface import (
 )
 from gossipcache.net.websocket import WebSocketStream
 from gossipcache.protocol.codec import (
-    MAX_MESSAGE_BYTES,
     Message,
+    check_message_size,
     decode,
     encode,
     encode_unchecked,
@@ -275,8 +275,7 @@ class WebSocketPieceChannel:
 
 def _encode_channel_message(message: Message) -> bytes:
     data = encode_unchecked(message)
-    if len(data) > MAX_MESSAGE_BYTES:
-        raise ProtocolError(f"message too large: {len(data)} bytes (limit {MAX_MESSAGE_BYTES})")
+    check_message_size(data)
     return data
 
 

@@ -815,16 +815,19 @@ class LoopbackTransport:
 
     def __init__(self, transport: RpcTransport, local_peer: Peer) -> None:
         self._transport = transport
-        self.round_trips = transport.round_trips
         self._local_peer = local_peer
         self._handlers: dict[type[Message], MessageHandler[Any]] = {}
+        # These make no exception for the local node.
+        self.round_trips = transport.round_trips
+        self.register_channel_handler = transport.register_channel_handler
+        self.request_address = transport.request_address
+        self.get_remote_host = transport.get_remote_host
+        self.find_interface_name = transport.find_interface_name
+        self.open_channel = transport.open_channel
 
     def register_handler(self, message_type: type[M], handler: MessageHandler[M]) -> None:
         self._handlers[message_type] = handler
         self._transport.register_handler(message_type, handler)
-
-    def register_channel_handler(self, handler: ChannelHandler) -> None:
-        self._transport.register_channel_handler(handler)
 
     async def request(
         self, node: NodeId, message: Message, response_type: type[R], timeout_s: float
@@ -838,28 +841,14 @@ class LoopbackTransport:
             return response
         raise TimedOut(f"request to the local node timed out after {timeout_s:g} s")
 
-    async def request_address(
-        self, address: Address, message: Message, response_type: type[R], timeout_s: float
-    ) -> tuple[Peer, R]:
-        return await self._transport.request_address(address, message, response_type, timeout_s)
-
     def is_reachable(self, node: NodeId) -> bool:
         return node == self._local_peer.node_id or self._transport.is_reachable(node)
-
-    def get_remote_host(self, node: NodeId) -> str | None:
-        return self._transport.get_remote_host(node)
-
-    def find_interface_name(self, node: NodeId) -> str:
-        return self._transport.find_interface_name(node)
 
     async def notify(self, node: NodeId, message: Message) -> None:
         if node == self._local_peer.node_id:
             await self._dispatch_locally(message)
         else:
             await self._transport.notify(node, message)
-
-    async def open_channel(self, node: NodeId) -> PieceChannel:
-        return await self._transport.open_channel(node)
 
     async def _dispatch_locally(self, message: Message) -> Message | None:
         handler = self._handlers.get(type(message))

@@ -27,8 +27,8 @@ from gossipcache.net.connection import NodeConnection
 from gossipcache.net.interface import MessageHandler
 from gossipcache.net.round_trips import RoundTripTable
 from gossipcache.protocol.codec import (
-    MAX_MESSAGE_BYTES,
     Message,
+    check_message_size,
     convert,
     decode_noncanonical,
     encode_unsorted,
@@ -73,8 +73,7 @@ _log = logging.getLogger(__name__)
 
 def _encode_envelope(envelope: Message) -> bytes:
     data = encode_unsorted(envelope)
-    if len(data) > MAX_MESSAGE_BYTES:
-        raise ProtocolError(f"message too large: {len(data)} bytes (limit {MAX_MESSAGE_BYTES})")
+    check_message_size(data)
     return data
 
 

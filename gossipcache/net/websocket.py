@@ -9,12 +9,12 @@ bypasses the event loop: a blocking thread sends it from its file, and another p
 from __future__ import annotations
 
 import weakref
-from collections import OrderedDict
 from collections.abc import Sequence
 from itertools import zip_longest
 from typing import Any, cast
 
 import trio
+from cachetools import FIFOCache
 from trio_websocket import (
     ConnectionClosed,
     WebSocketConnection,
@@ -94,7 +94,7 @@ class WebSocketStream(trio.abc.Stream):
         """Frames buffered by `send_nowait`, which the next send writes first."""
         self._close_sent = False
         self._expected: dict[int, PieceSink] = {}
-        self._cancelled: OrderedDict[int, int] = OrderedDict()
+        self._cancelled = FIFOCache[int, int](MAX_CANCELLED_PIECES)
         self._current_request_id: int | None = None
         """The piece whose body is arriving, unless it was cancelled."""
 
@@ -234,8 +234,6 @@ class WebSocketStream(trio.abc.Stream):
         sink = self._expected.pop(request_id, None)
         if sink is not None:
             self._cancelled[request_id] = sink.size
-            if len(self._cancelled) > MAX_CANCELLED_PIECES:
-                self._cancelled.popitem(last=False)
         elif self._current_request_id == request_id:
             self._current_request_id = None
 

@@ -146,13 +146,18 @@ def to_validated_builtins(message: msgspec.Struct) -> Any:
     return plain
 
 
+def check_message_size(data: bytes, limit_bytes: int = MAX_MESSAGE_BYTES) -> None:
+    """Raise `ProtocolError` if an encoded message is longer than its receiver accepts."""
+    if len(data) > limit_bytes:
+        raise ProtocolError(f"message too large: {len(data)} bytes (limit {limit_bytes})")
+
+
 def _to_builtins(message: object) -> Any:
     return msgspec.to_builtins(message, builtin_types=(bytes,))
 
 
 def _load_cbor(data: bytes, limit_bytes: int) -> Any:
-    if len(data) > limit_bytes:
-        raise ProtocolError(f"message too large: {len(data)} bytes (limit {limit_bytes})")
+    check_message_size(data, limit_bytes)
     try:
         return cbor2.loads(
             data,

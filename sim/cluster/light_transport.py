@@ -6,18 +6,19 @@ piece channels. Each message travels as one segment of a simulated stream.
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 from weakref import WeakKeyDictionary
 
 import trio
+from cachetools import FIFOCache
 
 from gossipcache.errors import ProtocolError
 from gossipcache.net.frames import FrameError, FrameLimits
 from gossipcache.net.interface import PieceSink, Throttle
-from gossipcache.net.websocket import WebSocketStream
+from gossipcache.net.websocket import MAX_CANCELLED_PIECES, WebSocketStream
 from gossipcache.system.env import ByteStream
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.metrics import Metrics
@@ -90,7 +91,7 @@ class MessageStream(WebSocketStream):
         self._pong = trio.Event()
         self._expected: dict[int, PieceSink] = {}
         self._current_request_id: int | None = None
-        self._cancelled: OrderedDict[int, int] = OrderedDict()
+        self._cancelled = FIFOCache[int, int](MAX_CANCELLED_PIECES)
         self._piece: _IncomingPiece | None = None
 
     async def open(self, _nursery: trio.Nursery, _opening: trio.CancelScope) -> Any:
