@@ -244,7 +244,7 @@ class TrustStore:
             )
         except (IntegrityError, ProtocolError) as error:
             raise NotPermitted(f"node has no valid admission: {error.message}") from error
-        claims = _claims_from_admission(verified, key)
+        claims = NodeClaims(node, frozenset(verified.roles), verified.invite, key)
         self._admissions[node] = admission, claims
         # One invite token can enroll any number of keys, so the cache must be bounded.
         if len(self._admissions) > MAX_CACHED_ADMISSIONS:
@@ -252,10 +252,6 @@ class TrustStore:
                 self._admissions[oldest] = self._admissions.pop(oldest)
             del self._admissions[oldest]
         return claims
-
-
-def _claims_from_admission(admission: Admission, key: PublicKey) -> NodeClaims:
-    return NodeClaims(admission.node_id, frozenset(admission.roles), admission.invite, key)
 
 
 # Certificates
@@ -275,9 +271,7 @@ class CertificateAuthority:
         """Issue a certificate chain (PEM) and an admission for the public key `key`."""
         sorted_roles, node = tuple(sorted(roles)), derive_node_id(key)
         admission = Admission(self.cluster.cluster_id, node, sorted_roles, invite)
-        leaf = _issue_certificate(
-            key, self.signing_key, self.signing_key.public_key, roles=sorted_roles, invite=invite
-        )
+        leaf = _issue_certificate(key, self.signing_key, roles=sorted_roles, invite=invite)
         return leaf + self.signing_certificate, sign_admission(admission, self.signing_key)
 
     def issue_credentials(
@@ -343,7 +337,7 @@ def create_cluster(root_seed: bytes, signing_seed: bytes, founder: Identity) -> 
     Each seed is 32 secret random bytes. The caller must save `root_seed` in the recovery file.
     """
     root, signing_key = Identity(root_seed), Identity(signing_seed)
-    root_pem = _issue_certificate(root.public_key, root, root.public_key, ca_depth=1)
+    root_pem = _issue_certificate(root.public_key, root, ca_depth=1)
     cluster = ClusterIdentity(hash_root_certificate(root_pem)[:CLUSTER_ID_BYTES], root.public_key)
     keys = SigningKeys(cluster_id=cluster.cluster_id, number=1, keys=(signing_key.public_key,))
     certificate = issue_signing_certificate(root, signing_key)
@@ -388,7 +382,7 @@ def rotate_signing_key(root_seed: bytes, seed: bytes, current: SigningKeys) -> S
 
 def issue_signing_certificate(root: Identity, signing_key: Identity) -> str:
     """Issue the intermediate CA certificate (PEM) for a signing key."""
-    return _issue_certificate(signing_key.public_key, root, root.public_key, ca_depth=0)
+    return _issue_certificate(signing_key.public_key, root, ca_depth=0)
 
 
 def loopback_credentials(node: Identity) -> Credentials:
@@ -398,7 +392,7 @@ def loopback_credentials(node: Identity) -> Credentials:
     anyway lets standalone nodes share the connection code of real clusters.
     """
     root, signing_key = (Identity(name.ljust(32, b".")) for name in (b"loopback root", b"loopback"))
-    root_pem = _issue_certificate(root.public_key, root, root.public_key, ca_depth=1)
+    root_pem = _issue_certificate(root.public_key, root, ca_depth=1)
     authority = CertificateAuthority(
         LOOPBACK_CLUSTER, root_pem, signing_key, issue_signing_certificate(root, signing_key)
     )
@@ -463,7 +457,6 @@ def _common_name_to_key(name: str) -> PublicKey:
 def _issue_certificate(
     key: PublicKey,
     issuer: Identity,
-    issuer_key: PublicKey,
     *,
     ca_depth: int | None = None,
     roles: Iterable[str] = (),
@@ -481,6 +474,7 @@ def _issue_certificate(
     ]
     fields += [(NameOID.ORGANIZATIONAL_UNIT_NAME, role) for role in roles]
     subject = _build_x509_name(x509, fields)
+    issuer_key = issuer.public_key
     is_ca = ca_depth is not None
     public_key = ed25519.Ed25519PublicKey.from_public_bytes(key)
     issuer_public_key = ed25519.Ed25519PublicKey.from_public_bytes(issuer_key)
