@@ -359,11 +359,10 @@ class ServerConnection:
             self._after_body, self._buffered_body_bytes = bytes(body.unparsed), len(buffered)
 
     async def receive_unparsed(self) -> bytes:
-        """Read from the socket without passing the data to h11. Return b"" at EOF."""
-        return await self._receive()
+        """Read from the socket without passing the data to h11. Return b"" at EOF.
 
-    async def _receive(self) -> bytes:
-        """Return some bytes, or b"" at EOF. Received descriptors are added to `fds`."""
+        Received descriptors are added to `fds`.
+        """
         if self.scheme == "https":
             return bytes(await self._stream.receive_some(RECEIVE_SIZE_BYTES))
         flags = socket.MSG_CMSG_CLOEXEC | socket.MSG_DONTWAIT  # See `_send_blocking`.
@@ -383,7 +382,7 @@ class ServerConnection:
 
     async def next_event(self) -> object:
         while (event := self._h11.next_event()) is h11.NEED_DATA:
-            self._h11.receive_data(await self._receive())
+            self._h11.receive_data(await self.receive_unparsed())
         return event
 
     async def read_ahead(self) -> bytes:
@@ -392,7 +391,7 @@ class ServerConnection:
             # Stop reading, so that a client that pipelines requests cannot exhaust our memory.
             await trio.sleep_forever()
         try:
-            data = await self._receive()
+            data = await self.receive_unparsed()
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             return b""
         self._h11.receive_data(data)
@@ -475,10 +474,6 @@ class ServerConnection:
             suppress(*DISCONNECT_ERRORS),
         ):
             await self.send(head, h11.Data(data=body), h11.EndOfMessage())
-
-    def has_body(self, head: h11.Request) -> bool:
-        names = {bytes(name) for name, _ in head.headers}
-        return bool(names & {b"content-length", b"transfer-encoding"})
 
     @property
     def is_response_complete(self) -> bool:

@@ -84,6 +84,11 @@ class HttpRequest:
         return dict(self.query_items)
 
     @property
+    def has_body(self) -> bool:
+        """Whether the headers announce a body, which may be empty."""
+        return "content-length" in self.headers or "transfer-encoding" in self.headers
+
+    @property
     def has_trailing_slash(self) -> bool:
         return self.target.partition("?")[0].endswith("/")
 

@@ -193,7 +193,7 @@ class HttpServer:
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(exchange.watch_disconnect, nursery.cancel_scope.cancel)
-                if not connection.has_body(head):
+                if not exchange.request.has_body:
                     await exchange.discard_body()
                 await self._run_handler(exchange)
                 nursery.cancel_scope.cancel()
