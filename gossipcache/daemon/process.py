@@ -83,12 +83,8 @@ def run_foreground(home: Home, flags: dict[str, object]) -> None:
     settings = _load_settings_and_configure_logging(home, flags)
     stdout = LineWriter(STDOUT)
 
-    def report_ready(ready: str) -> None:
-        stdout.put(ready)
-        _notify_systemd()
-
     try:
-        run_daemon(home, settings, "foreground", report_ready)
+        run_daemon(home, settings, "foreground", stdout.put)
     finally:
         stdout.flush()
 
@@ -246,6 +242,7 @@ async def _report_ready(node: Node, ready: str, on_ready: ReadyCallback) -> None
             _log.info(problem.message)
         await node.wait_for_join(READY_JOIN_TIMEOUT_S - JOIN_WARNING_DELAY_S)
     on_ready(ready)
+    _notify_systemd()
 
 
 async def _write_running_node(home: Home, running: RunningNode) -> None:
@@ -343,13 +340,9 @@ def _run_service(home: Home) -> int:
 def _run_background(
     home: Home, flags: dict[str, object], mode: RunMode, startup_pipe: StartupPipe
 ) -> int:
-    def report_ready(ready: str) -> None:
-        startup_pipe.report_ready(ready)
-        _notify_systemd()
-
     try:
         settings = _load_settings_and_configure_logging(home, flags, home.log_path)
-        run_daemon(home, settings, mode, report_ready)
+        run_daemon(home, settings, mode, startup_pipe.report_ready)
     except GossipcacheError as error:
         _log.error(error.message)
         startup_pipe.report_error(error)
