@@ -201,3 +201,8 @@ class Env:
     """The maximum number of connections to other nodes."""
     cpu_count: int = 2
     """The number of usable CPUs, with which the concurrency of transfers scales."""
+
+    async def run_cleanup(self, work: Callable[[], object]) -> None:
+        """Run `work` in a worker, even if the calling task has been cancelled."""
+        with trio.CancelScope(shield=True):
+            await self.workers.run(work)

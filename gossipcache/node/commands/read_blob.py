@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from functools import partial
@@ -303,9 +303,9 @@ class BufferedBlobReader:
         scratch = self.scratch_file
         if scratch is None:
             staging = self.store.stage()
-            stack.push_async_callback(self._run_cleanup, staging.discard)
+            stack.push_async_callback(self.env.run_cleanup, staging.discard)
             scratch = await self.env.workers.run(partial(staging.create, self._manifest.size, ()))
-            stack.push_async_callback(self._run_cleanup, scratch.close)
+            stack.push_async_callback(self.env.run_cleanup, scratch.close)
         else:
             await self.env.workers.run(partial(scratch.truncate, self._manifest.size))
         self._download = await stack.enter_async_context(
@@ -324,8 +324,4 @@ class BufferedBlobReader:
         if tree is not None and tree.leaf_count > 1:
             self.cache.trees[self._blob_id] = tree
         if self._stored.is_open:
-            await self._run_cleanup(self._stored.close)
-
-    async def _run_cleanup(self, work: Callable[[], None]) -> None:
-        with trio.CancelScope(shield=True):
-            await self.env.workers.run(work)
+            await self.env.run_cleanup(self._stored.close)
