@@ -234,8 +234,7 @@ class HealthChecker:
         if not results or any(result.on_request or not result.failure for result in results):
             self._reachable_until = trio.current_time() + REACHABILITY_CACHE_TTL_S
             return ""
-        me = self.membership.get_member(self.members.node_id)
-        address = "its address" if me is None else me.address
+        address = self.membership.me.address
         return (
             f"other nodes cannot connect to this node at {address} ({results[0].name}: "
             f"{results[0].failure}), so they cannot download its files; run 'gossipcache doctor'"

@@ -189,7 +189,7 @@ class RecoveryService:
         await recovery.trust_this_node()
         others = [member for member in plan.members if member.node_id != self.members.node_id]
         await run_with_background(
-            partial(self._forget_offline_schedulers), partial(recovery.readmit_all, others)
+            self._forget_offline_schedulers, partial(recovery.readmit_all, others)
         )
         readmitted = [member for member in others if member.node_id in recovery.readmitted]
         if readmitted:
