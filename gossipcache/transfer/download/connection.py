@@ -293,10 +293,10 @@ class ParentConnection:
             if opened.super_seeding:
                 self.emit(SuperSeedingAnnounced(self.node))
             elif opened.complete:
-                self.emit(ParentHasPieces(self.node, full_bitmap(self._piece_count)))
+                self.emit(ParentHasPieces(self.node, full_bitmap(self.blob.piece_count)))
             task_status.started()
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._channels[slot].flush_loop, self._piece_count)
+                nursery.start_soon(self._channels[slot].flush_loop, self.blob.piece_count)
                 while True:
                     self._handle_message(await self._channels[slot].receive())
         finally:
@@ -355,12 +355,8 @@ class ParentConnection:
             case PieceQueued(request_id=request_id, is_over=is_over):
                 self.emit(RequestQueued(self.node, request_id, is_over))
             case Have() as have:
-                self.emit(ParentHasPieces(self.node, decode_have(have, self._piece_count)))
+                self.emit(ParentHasPieces(self.node, decode_have(have, self.blob.piece_count)))
             case BlobRefused() as refusal:
                 raise _BlobRefusedError(refusal)
             case _:
                 raise ProtocolError(f"unexpected message from parent: {type(message).__name__}")
-
-    @property
-    def _piece_count(self) -> int:
-        return self.blob.piece_count

@@ -439,7 +439,7 @@ class _SharedDownload:
             if errors:
                 raise errors[0]
         received = dict(self._progress.bytes_by_source)
-        resumed_bytes = reference.size - sum(received.values())
+        resumed_bytes = reference.size - self._received_bytes
         return DownloadResult(
             received, resumed_bytes, saved_by_source=self._progress.saved_by_source
         )

@@ -71,7 +71,8 @@ class Catalog:
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
         self._used_bytes = 0
-        self._task_count = 0
+        self.task_count = 0
+        """The number of tasks with a reference."""
         self._incomplete_blobs: dict[BlobId, None] = {}
         self._unsynced_blobs: dict[BlobId, None] = {}
         self._unreadable_blobs: dict[BlobId, None] = {}
@@ -111,11 +112,6 @@ class Catalog:
     def used_bytes(self) -> int:
         """The space that is charged to all blobs."""
         return self._used_bytes + self.borrowed.abandoned_bytes
-
-    @property
-    def task_count(self) -> int:
-        """The number of tasks with a reference."""
-        return self._task_count
 
     @property
     def is_initialized(self) -> bool:
@@ -512,7 +508,7 @@ class WritableCatalog(Catalog):
         self, key: bytes, old: tuple[Reference, ...], references: tuple[Reference, ...]
     ) -> None:
         task_id = TaskId(key[1:])
-        self._task_count += bool(references) - bool(old)
+        self.task_count += bool(references) - bool(old)
         had, has = ([item.blob_id for item in items] for items in (old, references))
         for blob_id in (*had, *has):
             if (blob_id in had) != (blob_id in has):
