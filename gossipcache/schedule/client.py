@@ -173,17 +173,12 @@ class SchedulerClient:
         """
         return self._announcer.is_recently_acknowledged(task_id, trio.current_time())
 
-    async def flush(self, task_id: TaskId, timeout_s: float) -> None:
-        """Wait until the task's announcement or withdrawal has reached its replicas.
+    async def flush_all(self, task_ids: Collection[TaskId], timeout_s: float) -> frozenset[TaskId]:
+        """Wait until each task's announcement or withdrawal has reached its replicas.
 
         Once one replica has accepted it, unreachable replicas are skipped and slow ones get only a
-        short grace period. Raises `TimedOut` if none accepts it in time.
+        short grace period. Returns the tasks that no replica accepted in time.
         """
-        if await self.flush_all((task_id,), timeout_s):
-            raise make_announce_timeout_error()
-
-    async def flush_all(self, task_ids: Collection[TaskId], timeout_s: float) -> frozenset[TaskId]:
-        """Flush several tasks and return those that no replica accepted in time."""
         announcer = self._announcer
         pending = list(dict.fromkeys(task_ids))
         timeout_s = self.transport.round_trips.extend(timeout_s, *announcer.list_replicas())

@@ -6,7 +6,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from gossipcache.errors import EntryNotFound, NodeUnreachable, TimedOut
+from gossipcache.errors import EntryNotFound, NodeUnreachable
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.net.interface import Peer
 from gossipcache.protocol.messages.schedule import (
@@ -61,7 +61,7 @@ async def start_scenario(nursery: trio.Nursery) -> Scenario:
     child = await cluster.start_node(nursery, 3)
     cluster.publish(TASK)
     seed.announce(make_entry(TASK))
-    await seed.flush(TASK.task_id, 5.0)
+    assert not await seed.flush_all([TASK.task_id], 5.0)
     return Scenario(cluster, seed, child)
 
 
@@ -93,7 +93,7 @@ async def test_unreachable_replicas_do_not_block_flush_or_lookup(
     scenario.cluster.board.silence(REPLICA_2)
     other = make_signed_manifest("b")
     scenario.seed.announce(make_entry(other))
-    await scenario.seed.flush(other.task_id, 6.0)
+    assert not await scenario.seed.flush_all([other.task_id], 6.0)
     started_at = trio.current_time()
     assert (await scenario.child.find_holders(other.task_id, 5.0)).online == (
         HolderEntry(SEED, 8, complete=True),
@@ -142,14 +142,14 @@ async def test_flush_waits_until_replica_recovers(
     other = make_signed_manifest("b")
     scenario.cluster.publish(other)
     scenario.seed.announce(make_entry(other))
-    nursery.start_soon(scenario.seed.flush, other.task_id, 10.0)
+    nursery.start_soon(scenario.seed.flush_all, [other.task_id], 10.0)
     await trio.sleep(2.0)
     scenario.cluster.board.revive(REPLICA_1, REPLICA_2, REPLICA_3)
     await trio.sleep(5.0)
     assert scenario.seed.is_confirmed(other.task_id)
 
 
-async def test_flush_and_lookup_raise_when_all_replicas_are_down(
+async def test_flush_and_lookup_fail_when_all_replicas_are_down(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     scenario = await start_scenario(nursery)
@@ -157,9 +157,9 @@ async def test_flush_and_lookup_raise_when_all_replicas_are_down(
         scenario.cluster.kill(number)
     with pytest.raises(NodeUnreachable):
         await scenario.child.find_holders(TASK.task_id, 5.0)
-    scenario.seed.announce(make_entry(make_signed_manifest("b")))
-    with pytest.raises(TimedOut):
-        await scenario.seed.flush(make_signed_manifest("b").task_id, 5.0)
+    other = make_signed_manifest("b")
+    scenario.seed.announce(make_entry(other))
+    assert await scenario.seed.flush_all([other.task_id], 5.0) == {other.task_id}
 
 
 async def test_flush_does_not_wait_for_hung_replica(
@@ -171,7 +171,7 @@ async def test_flush_does_not_wait_for_hung_replica(
     scenario.cluster.publish(other)
     scenario.seed.announce(make_entry(other))
     with trio.fail_after(0.5):
-        await scenario.seed.flush(other.task_id, 5.0)
+        assert not await scenario.seed.flush_all([other.task_id], 5.0)
     assert scenario.seed.is_confirmed(other.task_id)
 
 
@@ -213,7 +213,7 @@ async def test_sample_holders_excludes_requester_and_prefers_its_zone(
 ) -> None:
     scenario = await start_scenario(nursery)
     scenario.child.announce(make_entry(TASK))
-    await scenario.child.flush(TASK.task_id, 5.0)
+    assert not await scenario.child.flush_all([TASK.task_id], 5.0)
     scheduler = scenario.cluster.schedulers[REPLICA_1]
     assert scheduler.sample_holders(TASK.task_id, CHILD) == (SEED,)
     assert {scheduler.sample_holders(TASK.task_id, REPLICA_1) for _ in range(20)} == {
@@ -264,7 +264,7 @@ async def test_returning_holder_is_notified_of_deletion(
 async def test_flush_waits_for_withdrawal(nursery: trio.Nursery, autojump_clock: MockClock) -> None:
     scenario = await start_scenario(nursery)
     scenario.seed.withdraw(TASK.task_id)
-    await scenario.seed.flush(TASK.task_id, 5.0)
+    assert not await scenario.seed.flush_all([TASK.task_id], 5.0)
     assert (await scenario.child.find_holders(TASK.task_id, 5.0)).online == ()
 
 
@@ -274,7 +274,7 @@ async def test_missing_record_is_reported_to_holder(
     scenario = await start_scenario(nursery)
     lost = make_signed_manifest("lost")
     scenario.seed.announce(make_entry(lost))
-    await scenario.seed.flush(lost.task_id, 5.0)
+    assert not await scenario.seed.flush_all([lost.task_id], 5.0)
     await trio.sleep(0.1)
     assert (SEED, lost.task_id) in scenario.cluster.unknown
 
@@ -436,7 +436,7 @@ async def test_session_ignores_deletion_of_older_generation(
     newer = make_signed_manifest("a", generation=2)
     scenario.cluster.publish(newer)
     scenario.seed.announce(make_entry(newer))
-    await scenario.seed.flush(newer.task_id, 5.0)
+    assert not await scenario.seed.flush_all([newer.task_id], 5.0)
     scenario.cluster.records[REPLICA_1][TASK.task_id] = FakeRecord(
         tombstone=make_signed_tombstone(TASK)
     )
@@ -473,7 +473,7 @@ async def test_failed_parent_is_replaced_immediately(
     scenario = await start_scenario(nursery)
     second = await scenario.cluster.start_node(nursery, 4)
     second.announce(make_entry(TASK))
-    await second.flush(TASK.task_id, 5.0)
+    assert not await second.flush_all([TASK.task_id], 5.0)
     async with scenario.child.open_session(TASK, ()) as swarm:
         assert set(await swarm.next_parents()) == {SEED, identity(4).node_id}
         swarm.report_failure(SEED)
@@ -550,7 +550,7 @@ async def test_find_copies_keeps_publisher_when_truncated(
     for number in holders:
         holder = await scenario.cluster.start_node(nursery, number)
         holder.announce(make_entry(signed))
-        await holder.flush(signed.task_id, 5.0)
+        assert not await holder.flush_all([signed.task_id], 5.0)
     lowest = [identity(number).node_id for number in holders[: MIN_COPIES_LIMIT - 1]]
     assert await scenario.child.find_copies([signed.task_id]) == {
         signed.task_id: [*lowest, publisher.node_id]

@@ -73,7 +73,7 @@ def test_fake_announcements_do_not_allow_evicting_last_copy() -> None:
         for key in ("n1", "n2"):
             scheduler_client = world.node(key).services.scheduler_client
             scheduler_client.announce(make_entry(stored.signed))
-            await scheduler_client.flush(stored.task_id, 5.0)
+            assert not await scheduler_client.flush_all([stored.task_id], 5.0)
         assert not await delete_local(world, "n0", "model")
         await world.export("n2", "model", sync=True)
         assert await delete_local(world, "n0", "model")
