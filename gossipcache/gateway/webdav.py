@@ -145,8 +145,8 @@ class WebDavFrontend(Frontend):
             # A file inside a directory is not a blob of its own, so its bytes have to be copied.
             put = ImportRequest(None, request.to_name, replace=True, if_digest=request.if_digest)
             async with (
-                self._paths.open(source) as (info, reader),
-                self.objects.stream(reader, 0, info.size) as chunks,
+                self._paths.open(source) as (_, reader),
+                self.objects.stream(reader) as chunks,
             ):
                 await self.objects.put(put, chunks)
         if is_move and leaves_build_cache:

@@ -55,7 +55,7 @@ class BodyReader:
         ):
             async with (
                 self.objects.open(TaskQuery(digest)) as reader,
-                self.objects.stream(reader, 0, reader.size) as chunks,
+                self.objects.stream(reader) as chunks,
             ):
                 etag = await self.store_stream(target, chunks, checksums)
         else:

@@ -153,7 +153,7 @@ class MultipartUpload:
             try:
                 async with (
                     self._objects.open(TaskQuery(part.cid, part.tag)) as reader,
-                    self._objects.stream(reader, 0, reader.size) as chunks,
+                    self._objects.stream(reader) as chunks,
                 ):
                     if not reader.signed.manifest.is_equivalent(part):
                         raise _make_invalid_part_error(int(part.tag))

@@ -93,7 +93,7 @@ class WriteHandlers:
             if algorithm is None and checksum:
                 algorithm = checksum.algorithm
             checksums = ChecksumVerifier({}, algorithm)
-            async with self.objects.stream(reader, 0, source.size) as chunks:
+            async with self.objects.stream(reader) as chunks:
                 etag = await self.bodies.store_stream(target, chunks, checksums)
         return self._format_copy_result(etag, next(iter(checksums.get_checksums()), None))
 
