@@ -18,7 +18,13 @@ from gossipcache.errors import EntryNotFound, NotFound, NotPermitted, UsageError
 from gossipcache.gateway.context import FrontendContext
 from gossipcache.gateway.frontend import Frontend
 from gossipcache.gateway.objects import CACHE_TTL_S, SANDBOX_HEADER, check_public_name, format_etag
-from gossipcache.gateway.paths import PathInfo, PathResolver, build_metadata, matches_etag
+from gossipcache.gateway.paths import (
+    PathInfo,
+    PathResolver,
+    build_metadata,
+    make_no_such_file_error,
+    matches_etag,
+)
 from gossipcache.httpd.exchange import Exchange
 from gossipcache.httpd.ranges import send_content
 from gossipcache.model.ids import is_digest_cid, normalize_cid
@@ -56,7 +62,7 @@ class WebDavFrontend(Frontend):
                 await self._put_file(exchange, path)
             case "DELETE" if names_file and is_mutable:
                 if not await self._paths.delete(path, request.headers):
-                    raise NotFound(f"no such file: {path!r}", "check the path")
+                    raise make_no_such_file_error(path)
                 await exchange.respond(204)
             case "COPY" | "MOVE" if path and (is_mutable or request.method == "COPY"):
                 await self._copy_file(exchange, path)
@@ -175,7 +181,7 @@ class WebDavFrontend(Frontend):
                 children = self._paths.iter_entries(directory, delimiter="/")
                 entries += [entry async for entry in children if entry.path != directory]
         else:
-            raise NotFound(f"no such file: {path!r}", "check the path")
+            raise make_no_such_file_error(path)
         rows = "".join(map(_format_propfind_entry, entries))
         text = '<?xml version="1.0" encoding="utf-8"?><D:multistatus xmlns:D="DAV:">'
         await exchange.respond(207, f"{text}{rows}</D:multistatus>".encode(), [XML_HEADER])

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
-from gossipcache.errors import GossipcacheError
+from gossipcache.gateway.frontend import ApiError
 from gossipcache.gateway.s3.checksums import CHECKSUM_ALGORITHMS, CHECKSUM_HEADERS
 from gossipcache.httpd.exchange import HttpRequest
 
@@ -32,13 +32,8 @@ METADATA_HEADER_PATTERN = re.compile(r"x-amz-meta-[\w!#$%&'*+.^`|~-]+", re.ASCII
 _ANY_VALUE = ".*"
 
 
-class S3Error(GossipcacheError):
+class S3Error(ApiError):
     """An error with an S3 error code."""
-
-    def __init__(self, status: int, name: str, message: str, hint: str | None = None) -> None:
-        super().__init__(message, hint)
-        self.status = status
-        self.name = name
 
 
 @dataclass(frozen=True)

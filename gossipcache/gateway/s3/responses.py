@@ -77,7 +77,7 @@ def format_error(error: GossipcacheError) -> tuple[int, str]:
     status, name = status_for_error(error), "InternalError"
     match error:
         case S3Error():
-            status, name = error.status, error.name
+            status, name = error.status, error.api_code
         case NotPermitted():
             status, name = 403, "AccessDenied"
         case PreconditionFailed():
