@@ -80,13 +80,13 @@ class BucketHandlers:
 
     async def get_location(self, request: S3Request) -> None:
         await self._check_exists(request)
-        await send_document(request.exchange, "LocationConstraint")
+        await send_document(request, "LocationConstraint")
 
     async def get_versioning(self, request: S3Request) -> None:
-        await send_document(request.exchange, "VersioningConfiguration")
+        await send_document(request, "VersioningConfiguration")
 
     async def get_tagging(self, request: S3Request) -> None:
-        await send_document(request.exchange, "Tagging", format_element("TagSet"))
+        await send_document(request, "Tagging", format_element("TagSet"))
 
     async def list_buckets(self, request: S3Request) -> None:
         prefix = request.query.get("prefix")
@@ -118,7 +118,7 @@ class BucketHandlers:
         ]
         token = encode_continuation_token(names[limit - 1]) if 0 < limit < len(names) else None
         await send_document(
-            request.exchange,
+            request,
             "ListAllMyBucketsResult",
             OWNER_XML,
             format_element("Buckets", *rows),
@@ -162,7 +162,7 @@ class BucketHandlers:
             )
         owner = OWNER_XML if is_v1 or query.get("fetch-owner") == "true" else ""
         rows = [format_entry(encode(one.path.removeprefix(base)), one, owner) for one in entries]
-        await send_document(request.exchange, "ListBucketResult", fields, *rows)
+        await send_document(request, "ListBucketResult", fields, *rows)
 
     async def _check_exists(self, request: S3Request) -> None:
         """Raise `S3Error` unless the bucket has a marker or an object."""

@@ -69,7 +69,7 @@ class AwsChunkedDecoder:
             raise IntegrityError("the request body is truncated", "retry the upload")
         signature = self._trailers.pop("x-amz-trailer-signature", "")
         if self._signatures is not None and self._trailers:
-            _require_valid_signature(self._signatures.verify_trailers(self._trailers, signature))
+            self._signatures.verify_trailers(self._trailers, signature)
         return self._trailers
 
     def _parse_header_or_trailer(self, line: bytes) -> None:
@@ -90,10 +90,5 @@ class AwsChunkedDecoder:
             self._verify_chunk_signature(self._signatures)
 
     def _verify_chunk_signature(self, signatures: ChunkSignatureVerifier) -> None:
-        _require_valid_signature(signatures.verify_chunk(self._hash.hexdigest(), self._signature))
+        signatures.verify_chunk(self._hash.hexdigest(), self._signature)
         self._hash = hashlib.sha256()
-
-
-def _require_valid_signature(is_valid: bool) -> None:
-    if not is_valid:
-        raise IntegrityError("invalid chunk signature", "retry the upload")

@@ -94,7 +94,7 @@ class BucketMirror(OriginClient):
             case "HeadBucket":
                 await request.exchange.respond(200)
             case "GetBucketLocation":
-                await send_document(request.exchange, "LocationConstraint")
+                await send_document(request, "LocationConstraint")
             case operation if request.exchange.request.method == "GET":
                 raise make_not_implemented_error(f"{operation} on a mirrored bucket")
             case _:

@@ -50,7 +50,7 @@ class ReadHandlers:
 
     async def get_tagging(self, request: S3Request) -> None:
         await self.paths.stat(request.path)
-        await send_document(request.exchange, "Tagging", format_element("TagSet"))
+        await send_document(request, "Tagging", format_element("TagSet"))
 
     async def get_attributes(self, request: S3Request) -> None:
         wanted = request.headers.get("x-amz-object-attributes", "").replace(" ", "").split(",")
@@ -69,7 +69,7 @@ class ReadHandlers:
         }
         request.exchange.response_headers["last-modified"] = info.last_modified
         selected = [element for name, element in elements.items() if name in wanted]
-        await send_document(request.exchange, "GetObjectAttributesResponse", *selected)
+        await send_document(request, "GetObjectAttributesResponse", *selected)
 
 
 def evaluate_read_conditions(headers: Mapping[str, str], info: PathInfo, prefix: str = "") -> bool:

@@ -17,6 +17,7 @@ from gossipcache.errors import (
 )
 from gossipcache.gateway.s3.documents import XML_DECLARATION, build_document, format_fields
 from gossipcache.gateway.s3.operations import S3Error
+from gossipcache.gateway.s3.request import S3Request
 from gossipcache.httpd.exchange import Exchange, status_for_error
 from gossipcache.system.concurrency import result_or_error
 
@@ -25,8 +26,8 @@ REQUEST_ID_HEADER = "x-amz-request-id"
 KEEPALIVE_INTERVAL_S = 10.0
 
 
-async def send_document(exchange: Exchange, name: str, *inner: str) -> None:
-    await exchange.respond(200, build_document(name, *inner), [XML_HEADER])
+async def send_document(request: S3Request, name: str, *inner: str) -> None:
+    await request.exchange.respond(200, build_document(name, *inner), [XML_HEADER])
 
 
 async def send_slow_document(

@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from urllib.parse import quote, unquote
 
+from gossipcache.errors import IntegrityError
 from gossipcache.httpd.exchange import HttpRequest
 
 ALGORITHM = "AWS4-HMAC-SHA256"
@@ -219,22 +220,21 @@ class ChunkSignatureVerifier:
         self._key = seed.derive_key(secret)
         self._last = seed.signature
 
-    def verify_chunk(self, digest: str, signature: str) -> bool:
-        """Return whether `signature` is valid for the next chunk, whose SHA-256 is `digest`."""
-        return self._verify_next_signature(
-            f"{ALGORITHM}-PAYLOAD", f"{_EMPTY_SHA256}\n{digest}", signature
-        )
+    def verify_chunk(self, digest: str, signature: str) -> None:
+        """Raise unless `signature` is valid for the next chunk, whose SHA-256 is `digest`."""
+        self._verify_next_signature(f"{ALGORITHM}-PAYLOAD", f"{_EMPTY_SHA256}\n{digest}", signature)
 
-    def verify_trailers(self, trailers: Mapping[str, str], signature: str) -> bool:
-        """Return whether `signature` is valid for the trailers after the last chunk."""
+    def verify_trailers(self, trailers: Mapping[str, str], signature: str) -> None:
+        """Raise unless `signature` is valid for the trailers after the last chunk."""
         text = "".join(f"{name}:{value}\n" for name, value in trailers.items())
         digest = hashlib.sha256(text.encode("latin-1")).hexdigest()
-        return self._verify_next_signature(f"{ALGORITHM}-TRAILER", digest, signature)
+        self._verify_next_signature(f"{ALGORITHM}-TRAILER", digest, signature)
 
-    def _verify_next_signature(self, what: str, signed: str, signature: str) -> bool:
+    def _verify_next_signature(self, what: str, signed: str, signature: str) -> None:
         text = "\n".join((what, self._seed.time, self._seed.scope, self._last, signed))
         self._last = _hmac(self._key, text).hex()
-        return _is_equal_constant_time(self._last, signature)
+        if not _is_equal_constant_time(self._last, signature):
+            raise IntegrityError("invalid chunk signature", "retry the upload")
 
 
 def _parse_amz_date(time: str) -> int:

@@ -93,7 +93,7 @@ class UploadHandlers:
         await MultipartUpload(self.objects, request.path, upload_id).create(options)
         request.exchange.response_headers.update(options.checksum_headers)
         fields = format_fields(Bucket=request.bucket, Key=request.key, UploadId=upload_id)
-        await send_document(request.exchange, "InitiateMultipartUploadResult", fields)
+        await send_document(request, "InitiateMultipartUploadResult", fields)
 
     async def upload_part(self, request: S3Request) -> None:
         upload = self._get_upload(request)
@@ -227,7 +227,7 @@ class UploadHandlers:
             )
             for number, info in parts
         ]
-        await send_document(request.exchange, "ListPartsResult", fields, OWNER_XML, *rows)
+        await send_document(request, "ListPartsResult", fields, OWNER_XML, *rows)
 
     async def list_uploads(self, request: S3Request) -> None:
         query, base = request.query, f"{request.bucket}/"
@@ -260,7 +260,7 @@ class UploadHandlers:
             MaxUploads=limit,
             IsTruncated=str(is_truncated).lower(),
         )
-        await send_document(request.exchange, "ListMultipartUploadsResult", fields, *rows)
+        await send_document(request, "ListMultipartUploadsResult", fields, *rows)
 
 
 def _parse_copy_range(header: str | None, size: int) -> tuple[int, int]:

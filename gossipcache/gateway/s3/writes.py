@@ -134,7 +134,7 @@ class WriteHandlers:
 
         unique = {tuple(entry.items()): entry for entry in objects}
         await for_each_concurrent(unique.values(), delete, limit=MAX_CONCURRENT_DELETES)
-        await send_document(request.exchange, "DeleteResult", *rows)
+        await send_document(request, "DeleteResult", *rows)
 
 
 async def build_put_request(
