@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shlex
-import sys
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -13,7 +12,6 @@ from typing import Any, Literal
 import click
 from msgspec.structs import replace
 
-from gossipcache.cli.node import format_task_names
 from gossipcache.cli.options import (
     GlobalOptions,
     format_examples,
@@ -21,7 +19,7 @@ from gossipcache.cli.options import (
     request_options,
     yes_option,
 )
-from gossipcache.cli.output import format_fields
+from gossipcache.cli.output import format_fields, format_task_names
 from gossipcache.client.api import ControlClient
 from gossipcache.errors import GossipcacheError, Interrupted, UsageError
 from gossipcache.home.private_files import read_key_seed, write_private_file
@@ -121,7 +119,7 @@ def _describe_lifetime(ttl_s: float) -> str:
 @request_options(RevokeRequest)
 @yes_option
 @global_options
-def revoke_command(options: GlobalOptions, name: str, with_nodes: bool, yes: bool) -> None:
+def revoke_command(options: GlobalOptions, name: str, with_nodes: bool, may_prompt: bool) -> None:
     """Revoke an invite, or permanently remove a node.
 
     Warns about files that would become unavailable and, on a terminal, prompts for confirmation.
@@ -134,9 +132,7 @@ def revoke_command(options: GlobalOptions, name: str, with_nodes: bool, yes: boo
     leaving = {name}
     if with_nodes:
         leaving = {node.name for node in members if node.invite == name} or leaving
-    should_prompt = (
-        _warn_about_sole_copies(options, client, leaving) and not yes and sys.stdin.isatty()
-    )
+    should_prompt = _warn_about_sole_copies(options, client, leaving) and may_prompt
     if should_prompt and not click.confirm(
         f"Revoke {', '.join(sorted(leaving))} anyway?", err=True
     ):
@@ -146,16 +142,16 @@ def revoke_command(options: GlobalOptions, name: str, with_nodes: bool, yes: boo
     for node in members:
         is_open = node.invite not in result.closed_invites
         if is_open and selector_matches_node(name, node.id, node.name):
-            _prompt_to_close_invite(options, client, node, yes=yes)
+            _prompt_to_close_invite(options, client, node, may_prompt=may_prompt)
 
 
 def _prompt_to_close_invite(
-    options: GlobalOptions, client: ControlClient, node: MemberInfo, *, yes: bool
+    options: GlobalOptions, client: ControlClient, node: MemberInfo, *, may_prompt: bool
 ) -> None:
     invite = node.invite
     risk = f"{node.name} can join again under a new ID, unless its invite {invite} has expired"
     question = f"{risk}. Close the invite? Other nodes that used it stay."
-    if not yes and sys.stdin.isatty() and click.confirm(question, default=True, err=True):
+    if may_prompt and click.confirm(question, default=True, err=True):
         client.send(RevokeRequest(invite))
     else:
         options.warn(risk, f"run 'gossipcache cluster revoke {invite}' to close the invite")
@@ -202,7 +198,7 @@ def _warn_about_sole_copies(
 @request_options(RecoverRequest)
 @yes_option
 @global_options
-def recover_command(options: GlobalOptions, /, file: str, yes: bool, **flags: Any) -> None:
+def recover_command(options: GlobalOptions, /, file: str, may_prompt: bool, **flags: Any) -> None:
     """Replace the cluster's signing key using the recovery FILE.
 
     Run this on any member if a trusted machine was stolen, or if none is left. This node becomes
@@ -230,7 +226,7 @@ def recover_command(options: GlobalOptions, /, file: str, yes: bool, **flags: An
         if not _matches_any_selector((*request.trust, *request.without), node.node, node.name)
     )
     grants = ", ".join(f"{item.prefix!r} ({item.invite})" for item in policy.grants)
-    if not yes and sys.stdin.isatty():
+    if may_prompt:
         request = _confirm_recovery(client, request, grants, revoked)
     result = client.send(request)
     options.print_result(result, _format_recovery(result, keep_grants=request.keep_grants))

@@ -37,6 +37,7 @@ from gossipcache.cli.output import (
     format_fields,
     format_json,
     format_task_name,
+    format_task_names,
     format_transfer_size,
     print_error,
     print_stderr,
@@ -277,7 +278,7 @@ def delete_command(
     prefix: str | None,
     keep_last: int | None,
     dry_run: bool,
-    yes: bool,
+    may_prompt: bool,
     **flags: Any,
 ) -> None:
     """Delete a file or directory from all nodes.
@@ -290,22 +291,21 @@ def delete_command(
     With --prefix, each tag of a name counts as an entry, and the command always prompts on a
     terminal. If the listing may be incomplete, it deletes nothing and exits with code 5.
     """
-    should_prompt = not yes and sys.stdin.isatty()
     if prefix is not None:
         if task is not None or flags["local"] or flags["force"]:
             raise click.UsageError("--prefix cannot be combined with NAME, --local or --force")
-        _delete_prefix(options, prefix, keep_last or 0, dry_run, should_prompt, flags["timeout_s"])
+        _delete_prefix(options, prefix, keep_last or 0, dry_run, may_prompt, flags["timeout_s"])
         return
     if keep_last is not None or dry_run:
         raise click.UsageError("--keep-last and --dry-run require --prefix")
     if task is None:
         raise click.UsageError("missing argument 'NAME'")
-    _delete_task(options, DeleteRequest(task, **flags), should_prompt)
+    _delete_task(options, DeleteRequest(task, **flags), may_prompt)
 
 
-def _delete_task(options: GlobalOptions, request: DeleteRequest, should_prompt: bool) -> None:
+def _delete_task(options: GlobalOptions, request: DeleteRequest, may_prompt: bool) -> None:
     client, name = options.connect(), format_task_name(request.task)
-    if should_prompt and not request.local:
+    if may_prompt and not request.local:
         _confirm_delete(client, request.task)
     result = client.send(request)
     options.open_checkouts().remove_task(request.task)
@@ -326,7 +326,7 @@ def _delete_prefix(
     prefix: str,
     keep_last: int,
     dry_run: bool,
-    should_prompt: bool,
+    may_prompt: bool,
     timeout_s: float,
 ) -> None:
     from gossipcache.client.prefix_delete import plan_deletion, run_deletion
@@ -334,9 +334,8 @@ def _delete_prefix(
     client = options.connect()
     result, error = plan_deletion(client, prefix, keep_last), None
     if not dry_run:
-        if should_prompt and result.deleted:
-            names = [format_task_name(task) for task in result.deleted]
-            _confirm(client, f"Delete {format_truncated_list(names)} from all nodes?")
+        if may_prompt and result.deleted:
+            _confirm(client, f"Delete {format_task_names(result.deleted)} from all nodes?")
         result, error = run_deletion(client, result, options.open_checkouts(), timeout_s)
     verb = "would delete" if dry_run else "deleted"
     lines = [f"{verb} {format_task_name(task)}" for task in result.deleted]
