@@ -270,10 +270,4 @@ def _list_network_devices() -> set[int]:
 
 def is_same_version(found: FileStat | None, expected: FileStat | FileStamp) -> bool:
     """Return whether a file has been neither written to nor replaced."""
-    return (
-        found is not None
-        and found.ctime_ns == expected.ctime_ns
-        and found.mtime_ns == expected.mtime_ns
-        and found.inode == expected.inode
-        and found.size == expected.size
-    )
+    return found is not None and FileStamp.from_stat(found) == FileStamp.from_stat(expected)

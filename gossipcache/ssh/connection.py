@@ -134,8 +134,7 @@ async def open_connection(
 
 def _adopt_pipe(pipe: IO[bytes] | None) -> trio.lowlevel.FdStream:
     assert pipe is not None
-    with pipe:
-        return trio.lowlevel.FdStream(os.dup(pipe.fileno()))
+    return trio.lowlevel.FdStream(_detach(pipe))
 
 
 def _detach(pipe: IO[bytes] | trio.lowlevel.FdStream) -> int:
