@@ -17,6 +17,7 @@ from gossipcache import Cache
 from gossipcache.client.api import ControlClient
 from gossipcache.errors import NoSpace
 from gossipcache.home.directory import Home
+from gossipcache.requests import StatusRequest
 
 TASK_BYTES = 64
 BLOCK_BYTES = 4096
@@ -133,7 +134,7 @@ def _connect(node: NodeProcess) -> Cache:
 
 def _get_status(node: NodeProcess, key: str) -> int:
     with closing(ControlClient(Home(node.home))) as client:
-        return int(client.call("GET", "/v1/status")[key])
+        return int(getattr(client.send(StatusRequest()), key))
 
 
 def _count_tasks(*nodes: NodeProcess) -> int:

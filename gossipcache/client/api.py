@@ -202,19 +202,6 @@ class ControlClient:
                 return _decode_result(type(request), response.read_result(on_progress))
             return _decode_result(type(request), _parse_json_object(response.read()))
 
-    def call(
-        self,
-        method: str,
-        path: str,
-        *,
-        query: Fields | None = None,
-        body: Fields | None = None,
-        timeout_s: float | None = None,
-    ) -> dict[str, Any]:
-        """Send a request as it is, and return its JSON response undecoded. Prefer `send`."""
-        with closing(self._send_http(method, path, query, body, timeout_s=timeout_s)) as response:
-            return _parse_json_object(response.read())
-
     def list_cluster_tasks(self, prefix: str) -> ClusterTasks:
         """List all the tasks in the cluster whose names start with `prefix`."""
         pages = list(self.iter_cluster_task_pages(prefix))

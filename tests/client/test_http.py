@@ -20,6 +20,7 @@ from gossipcache.home.directory import Home, short_socket_path
 from gossipcache.httpd.ndjson import encode_line
 from gossipcache.model.results import ImportResult
 from gossipcache.requests import ContentRequest, FetchRequest, ImportRequest, StatRequest, TaskQuery
+from tests.control import call_api
 from tests.embedded import EmbeddedDaemon, fetch_descriptors
 from tests.fakes.forked import forked_child
 
@@ -65,7 +66,7 @@ def test_sequential_calls_reuse_connection(tmp_path: Path) -> None:
     with scripted_server(home, (JSON_RESPONSE,) * 3) as request_counts:
         client = ControlClient(home)
         for _ in range(3):
-            client.call("GET", "/health")
+            call_api(client, "GET", "/health")
         assert request_counts == [3]
 
 
@@ -73,10 +74,10 @@ def test_connection_is_not_reused_after_server_closes_it(tmp_path: Path) -> None
     home = Home(tmp_path / "home")
     with scripted_server(home, (JSON_RESPONSE,), (JSON_RESPONSE,)) as request_counts:
         client = ControlClient(home)
-        client.call("GET", "/health")
+        call_api(client, "GET", "/health")
         while client.has_idle_connection():
             pass
-        client.call("GET", "/health")
+        call_api(client, "GET", "/health")
         assert request_counts == [1, 1]
 
 
@@ -85,7 +86,7 @@ def test_connection_close_header_is_honored(tmp_path: Path) -> None:
     closing = JSON_RESPONSE.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n")
     with scripted_server(home, (closing,)):
         client = ControlClient(home)
-        client.call("GET", "/health")
+        call_api(client, "GET", "/health")
         assert not client.has_idle_connection()
 
 
@@ -104,8 +105,8 @@ def test_request_is_retried_when_it_races_with_idle_close(tmp_path: Path) -> Non
         (continue_response, b"HTTP/1.1 200 \r\nContent-Length: %d\r\n\r\n%b" % (len(line), line)),
     ) as request_counts:
         client = ControlClient(home)
-        client.call("GET", "/health")
-        client.call("POST", "/v1/gc")
+        call_api(client, "GET", "/health")
+        call_api(client, "POST", "/v1/gc")
         once = iter([b"a body ", b"that can be read once only"])
         assert client.upload(ImportRequest(), once) == result
         assert request_counts == [2, 2, 2]
@@ -115,10 +116,10 @@ def test_delete_is_not_retried_when_response_is_lost(tmp_path: Path) -> None:
     home = Home(tmp_path / "home")
     with scripted_server(home, (JSON_RESPONSE, b""), (JSON_RESPONSE, b"")) as request_counts:
         client = ControlClient(home)
-        client.call("GET", "/health")
-        client.call("GET", "/health")
+        call_api(client, "GET", "/health")
+        call_api(client, "GET", "/health")
         with pytest.raises(NodeUnreachable):
-            client.call("DELETE", "/v1/entries/x")
+            call_api(client, "DELETE", "/v1/entries/x")
         assert request_counts == [2, 2]
 
 
@@ -130,7 +131,7 @@ def test_idle_connections_are_evicted_at_limit(
         clients = [ControlClient(daemon.home) for _ in range(5)]
         for _ in range(3):
             for client in clients:
-                client.call("GET", "/health")
+                call_api(client, "GET", "/health")
         assert clients[-1].has_idle_connection()
         for client in clients:
             client.close()
@@ -143,7 +144,7 @@ def test_queued_call_gets_first_free_slot(tmp_path: Path, monkeypatch: pytest.Mo
         waiting: list[Future[dict[str, object]]] = []
 
         def parts() -> Iterator[bytes]:
-            waiting.append(pool.submit(ControlClient(daemon.home).call, "GET", "/health"))
+            waiting.append(pool.submit(call_api, ControlClient(daemon.home), "GET", "/health"))
             daemon.wait_until_idle()
             yield b"content"
 
@@ -161,7 +162,7 @@ def test_call_raises_busy_when_all_slots_are_in_use(
 
         def parts() -> Iterator[bytes]:
             with pytest.raises(Busy):
-                ControlClient(daemon.home).call("GET", "/health")
+                call_api(ControlClient(daemon.home), "GET", "/health")
             yield b"content"
 
         ControlClient(daemon.home).upload(ImportRequest(cid="x"), parts())
@@ -186,7 +187,7 @@ def test_malformed_response_raises_node_unreachable(tmp_path: Path, response: by
     with scripted_server(home, (response,)):
         client = ControlClient(home)
         with pytest.raises(NodeUnreachable):
-            client.call("GET", "/health")
+            call_api(client, "GET", "/health")
         assert not client.has_idle_connection()
 
 
@@ -239,9 +240,9 @@ def test_client_reconnects_after_node_restart(tmp_path: Path) -> None:
     client = ControlClient(home)
     for _ in range(2):
         with EmbeddedDaemon(home):
-            client.call("GET", "/health")
+            call_api(client, "GET", "/health")
     with pytest.raises(NodeUnreachable):
-        client.call("GET", "/health")
+        call_api(client, "GET", "/health")
 
 
 @pytest.mark.slow
@@ -259,10 +260,10 @@ def test_client_is_thread_safe(tmp_path: Path) -> None:
 def test_aborted_client_rejects_further_calls(tmp_path: Path) -> None:
     with EmbeddedDaemon(Home(tmp_path / "home")) as daemon:
         client = ControlClient(daemon.home)
-        client.call("GET", "/health")
+        call_api(client, "GET", "/health")
         client.abort()
         with pytest.raises(GossipcacheError):
-            client.call("GET", "/health")
+            call_api(client, "GET", "/health")
 
 
 def test_truncated_status_line_is_malformed(tmp_path: Path) -> None:
@@ -292,16 +293,16 @@ def test_interrupt_cancels_call_when_forked_child_holds_socket(tmp_path: Path) -
 def test_forked_child_opens_own_connections(tmp_path: Path) -> None:
     with EmbeddedDaemon(Home(tmp_path / "home")) as daemon:
         client = ControlClient(daemon.home)
-        client.call("GET", "/health")
+        call_api(client, "GET", "/health")
         pid = os.fork()
         if not pid:
             connected = client.has_idle_connection()
             client.close()
-            done = client.call("GET", "/health", timeout_s=10) == {"status": "ok"}
+            done = call_api(client, "GET", "/health", timeout_s=10) == {"status": "ok"}
             os._exit(0 if done and not connected else 1)
         assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
         assert client.has_idle_connection()
-        assert client.call("GET", "/health") == {"status": "ok"}
+        assert call_api(client, "GET", "/health") == {"status": "ok"}
 
 
 def test_client_falls_back_to_system_node_when_user_runs_none(
@@ -310,7 +311,7 @@ def test_client_falls_back_to_system_node_when_user_runs_none(
     def find_responder(home: Home) -> str:
         client = ControlClient(home)
         try:
-            client.call("GET", "/health")
+            call_api(client, "GET", "/health")
         except NodeUnreachable:
             return "none"
         return "machine" if client.uses_system_node else "user"

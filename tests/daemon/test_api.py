@@ -47,6 +47,7 @@ from gossipcache.requests import (
 )
 from gossipcache.system.concurrency import unwrap_single_error
 from gossipcache.system.metrics import Metrics
+from tests.control import call_api
 from tests.e2e.cluster import list_open_files
 from tests.embedded import (
     DOWNLOADED_BYTES,
@@ -72,7 +73,7 @@ def test_socket_is_accessible_only_to_owner(daemon: EmbeddedDaemon) -> None:
 def test_socket_path_may_exceed_sun_path_limit(tmp_path: Path) -> None:
     home = Home(tmp_path / ("long" * 20) / ("er" * 40))
     with EmbeddedDaemon(home):
-        assert ControlClient(home).call("GET", "/health") == {"status": "ok"}
+        assert call_api(ControlClient(home), "GET", "/health") == {"status": "ok"}
 
 
 @pytest.mark.parametrize("cid", ["x", "a/b?c#d", "../..", ".", "ünï 漢字", "%2F", "a b+c"])
@@ -88,7 +89,7 @@ def test_client_raises_original_error_class(client: ControlClient) -> None:
         client.send(StatRequest(TaskQuery("missing")))
     assert caught.value.hint
     with pytest.raises(TimedOut):
-        client.call("GET", "/v1/members", query={"expect": 3, "timeout_s": 0.1})
+        call_api(client, "GET", "/v1/members", query={"expect": 3, "timeout_s": 0.1})
 
 
 def test_upload_streams_body(daemon: EmbeddedDaemon, client: ControlClient) -> None:
@@ -259,12 +260,12 @@ def test_server_survives_malformed_requests(daemon: EmbeddedDaemon, client: Cont
     connection.sock.sendall(b"GET /" + b"a" * 200_000 + b" HTTP/1.1\r\nHost: x\r\n\r\n")
     assert connection.sock.recv(100).startswith(b"HTTP/1.1 4")
     connection.close()
-    assert client.call("GET", "/health")
+    assert call_api(client, "GET", "/health")
 
 
 def test_invalid_request_body_is_rejected(client: ControlClient) -> None:
     with pytest.raises(UsageError, match="'overwrit'"):
-        client.call("POST", "/v1/entries/x/fetch", body={"overwrit": True})
+        call_api(client, "POST", "/v1/entries/x/fetch", body={"overwrit": True})
     with pytest.raises(UsageError, match="application/octet-stream"):
         client.send(ImportRequest(cid="x"))
 
@@ -295,13 +296,13 @@ def test_invalid_field_values_are_rejected(
     client: ControlClient, fields: dict[str, object]
 ) -> None:
     with pytest.raises(UsageError, match=next(iter(fields))):
-        client.call("POST", "/v1/entries", body=fields)
+        call_api(client, "POST", "/v1/entries", body=fields)
 
 
 def test_tag_without_cid_is_rejected(client: ControlClient) -> None:
     for method, path in (("GET", "/v1/ring"), ("POST", "/v1/verify")):
         with pytest.raises(UsageError, match="name"):
-            client.call(method, path, query={"tag": "v1"})
+            call_api(client, method, path, query={"tag": "v1"})
 
 
 @pytest.mark.slow
@@ -312,12 +313,12 @@ def test_recovery_validates_key_and_accepts_names_with_spaces(tmp_path: Path) ->
         client = ControlClient(home)
         for key in ("0a", "no hex"):
             with pytest.raises(UsageError, match="root_key"):
-                client.call("POST", "/v1/recovery", body={"root_key": key})
+                call_api(client, "POST", "/v1/recovery", body={"root_key": key})
         founder.add_peer(
-            "build 7", client.call("POST", "/v1/invites", body={"role": "peer"})["code"]
+            "build 7", call_api(client, "POST", "/v1/invites", body={"role": "peer"})["code"]
         )
         body = {"root_key": ROOT_SEED.hex(), "without": ["build 7"]}
-        assert client.call("POST", "/v1/recovery", body=body)["peers"] == []
+        assert call_api(client, "POST", "/v1/recovery", body=body)["peers"] == []
 
 
 @pytest.mark.slow
@@ -344,15 +345,15 @@ def test_batch_import_is_rejected_when_sizes_are_invalid(
 
 def test_limits_can_be_read_and_changed(daemon: EmbeddedDaemon, client: ControlClient) -> None:
     body = {"upload_rate": "100MiB/s", "download_rate": "none", "max_uploads": 8}
-    client.call("PUT", "/v1/limits", body=body)
+    call_api(client, "PUT", "/v1/limits", body=body)
     expected = {"upload_rate": 100 * 2**20, "download_rate": None, "max_uploads": 8}
-    assert client.call("GET", "/v1/limits") == expected
+    assert call_api(client, "GET", "/v1/limits") == expected
 
 
 @pytest.mark.parametrize("rate", ["fast", "1KiB/s", 5, -1, True])
 def test_invalid_rate_is_rejected(client: ControlClient, rate: object) -> None:
     with pytest.raises(UsageError):
-        client.call("PUT", "/v1/limits", body={"upload_rate": rate})
+        call_api(client, "PUT", "/v1/limits", body={"upload_rate": rate})
 
 
 def test_metrics_use_prometheus_text_format(daemon: EmbeddedDaemon) -> None:
@@ -397,7 +398,7 @@ def test_client_disconnect_cancels_drain(
         client.send(DrainRequest(), interrupt)
     assert cancelled.wait(10)
     daemon.wait_until_idle()
-    assert client.call("GET", "/health") == {"status": "ok"}
+    assert call_api(client, "GET", "/health") == {"status": "ok"}
 
 
 @pytest.mark.slow
@@ -462,10 +463,10 @@ def test_passed_descriptor_is_closed_before_response(
 
 
 def test_stop_request_shuts_down_node(daemon: EmbeddedDaemon, client: ControlClient) -> None:
-    assert client.call("POST", "/v1/stop") == {"stopping": True}
+    assert call_api(client, "POST", "/v1/stop") == {"stopping": True}
     assert daemon.stopped.wait(10)
     with pytest.raises(NodeUnreachable):
-        client.call("GET", "/health")
+        call_api(client, "GET", "/health")
 
 
 async def test_shared_socket_cannot_be_taken_from_running_node(tmp_path: Path) -> None:
@@ -508,7 +509,7 @@ async def test_socket_is_retired_only_without_pending_clients(tmp_path: Path) ->
     async with trio.open_nursery() as nursery:
         await nursery.start(server.serve)
         assert client.is_node_listening()
-        call = partial(client.call, "GET", "/health")
+        call = partial(call_api, client, "GET", "/health")
         nursery.start_soon(partial(trio.to_thread.run_sync, call))
         assert not await server.remove_socket_if_idle()
         assert ControlClient(home).is_node_listening()

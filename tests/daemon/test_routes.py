@@ -11,6 +11,7 @@ from gossipcache.client.api import ControlClient
 from gossipcache.daemon.handlers import HANDLERS
 from gossipcache.errors import NotPermitted
 from gossipcache.requests import Request
+from tests.control import call_api
 from tests.embedded import EmbeddedDaemon
 
 USER_ROUTES = {
@@ -73,11 +74,11 @@ def test_new_request_requires_admin_by_default() -> None:
 
 def test_shared_socket_refuses_admin_routes_even_to_user_of_node(daemon: EmbeddedDaemon) -> None:
     client = ControlClient(daemon.shared_home)
-    client.call("GET", "/v1/status")
+    call_api(client, "GET", "/v1/status")
     for kind in HANDLERS:
         if kind.required_role == "admin":
             with pytest.raises(NotPermitted) as caught:
-                client.call(*kind.route.format(name="x").split())
+                call_api(client, *kind.route.format(name="x").split())
             assert f"`home='{daemon.home.path}'`" in caught.value.hint
 
 

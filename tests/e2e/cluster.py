@@ -27,6 +27,7 @@ from gossipcache.requests import (
     ImportRequest,
     TaskQuery,
 )
+from tests.control import call_api
 from tests.forkserver import ForkedProcess, run_forked
 
 LIMIT_S = 60.0
@@ -91,7 +92,7 @@ class Node:
             wait_until_listening(self.client, LIMIT_S)
         except NodeUnreachable as error:
             raise AssertionError(self.home.log_path.read_text(errors="replace")) from error
-        status = self.client.call("GET", "/v1/status", timeout_s=LIMIT_S)
+        status = call_api(self.client, "GET", "/v1/status", timeout_s=LIMIT_S)
         self.id, self.address = status["id"], status["listen"]
 
     def kill(self) -> None:
@@ -112,21 +113,21 @@ class Node:
         return run_forked([*python, "--home", str(self.home.path), *words])
 
     def metric(self, name: str) -> int:
-        status = self.client.call("GET", "/v1/status", timeout_s=LIMIT_S)
+        status = call_api(self.client, "GET", "/v1/status", timeout_s=LIMIT_S)
         return int(status["metrics"][name])
 
     def limit(self, **rates: str) -> None:
-        self.client.call("PUT", "/v1/limits", body=rates, timeout_s=LIMIT_S)
+        call_api(self.client, "PUT", "/v1/limits", body=rates, timeout_s=LIMIT_S)
 
     def expect_members(self, count: int) -> None:
         query = {"expect": count, "timeout_s": LIMIT_S}
-        self.client.call("GET", "/v1/members", query=query, timeout_s=LIMIT_S)
+        call_api(self.client, "GET", "/v1/members", query=query, timeout_s=LIMIT_S)
 
     def ring(self, cid: str, tag: str = "") -> dict[str, Any]:
-        return self.client.call("GET", "/v1/ring", query={"name": cid, "tag": tag})
+        return call_api(self.client, "GET", "/v1/ring", query={"name": cid, "tag": tag})
 
     def list(self) -> list[dict[str, Any]]:
-        tasks: list[dict[str, Any]] = self.client.call("GET", "/v1/entries")["entries"]
+        tasks: list[dict[str, Any]] = call_api(self.client, "GET", "/v1/entries")["entries"]
         return tasks
 
     def import_file(self, path: Path, cid: str | None = None, **more: Any) -> dict[str, Any]:
@@ -134,7 +135,7 @@ class Node:
 
     def stat(self, cid: str, **more: object) -> dict[str, Any]:
         query = {"timeout_s": LIMIT_S, **more}
-        return self.client.call("GET", _format_task_path(cid), query=query, timeout_s=LIMIT_S)
+        return call_api(self.client, "GET", _format_task_path(cid), query=query, timeout_s=LIMIT_S)
 
     def export(
         self,
@@ -149,10 +150,12 @@ class Node:
         return _to_json(export(self.client, request, on_progress))
 
     def delete(self, cid: str, **more: object) -> dict[str, Any]:
-        return self.client.call("DELETE", _format_task_path(cid), query=more, timeout_s=LIMIT_S)
+        return call_api(
+            self.client, "DELETE", _format_task_path(cid), query=more, timeout_s=LIMIT_S
+        )
 
     def verify(self) -> dict[str, Any]:
-        return self.client.call("POST", "/v1/verify", body={}, timeout_s=LIMIT_S)
+        return call_api(self.client, "POST", "/v1/verify", body={}, timeout_s=LIMIT_S)
 
 
 class Cluster:

@@ -15,6 +15,7 @@ import pytest
 from gossipcache import testing
 from gossipcache.client.autostart import start_background_node
 from gossipcache.errors import NoSpace, NotPermitted
+from tests.control import call_api
 from tests.e2e.cluster import LIMIT_S, Node, create_cluster, random_file, wait_until
 
 MIB = 2**20
@@ -129,7 +130,7 @@ def test_node_starts_on_read_only_disk_and_writes_after_remount(
             remount(small_disk, "rw")
             node.import_file(source, "new")
         finally:
-            node.client.call("POST", "/v1/stop")
+            call_api(node.client, "POST", "/v1/stop")
             assert node.home.wait_until_unlocked(LIMIT_S)
 
 
@@ -210,7 +211,7 @@ def test_gc_evicts_only_spare_copy_when_disk_is_below_min_free(tmp_path: Path) -
         two.export("spare", tmp_path / "out")
 
         def keeps_only_last_copy() -> bool:
-            two.client.call("POST", "/v1/gc", body={}, timeout_s=LIMIT_S)
+            call_api(two.client, "POST", "/v1/gc", body={}, timeout_s=LIMIT_S)
             return [task.name for task in two.list(local=True)] == ["last"]
 
         wait_until(keeps_only_last_copy, "the spare copy is evicted")

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.control import call_api
 from tests.e2e.cluster import Cluster, Node, create_cluster, wait_until
 from tests.embedded import read_metrics
 
@@ -16,7 +17,7 @@ RING_HANDOFF_S = 3.0
 
 
 def is_degraded(node: Node) -> bool | None:
-    degraded: bool | None = node.client.call("GET", "/v1/overview")["degraded"]
+    degraded: bool | None = call_api(node.client, "GET", "/v1/overview")["degraded"]
     return degraded
 
 
@@ -69,7 +70,7 @@ def test_status_doctor_log_and_metrics_report_degraded_records_and_epoch(tmp_pat
             assert "FAIL records: degraded" in node.run("doctor").stdout
         assert "gossipcache_records_degraded 1.0" in read_metrics(scheduler.home)
 
-        scheduler.client.call("POST", "/v1/forget", body={"names": [lost.name]})
+        call_api(scheduler.client, "POST", "/v1/forget", body={"names": [lost.name]})
         wait_until(lambda: is_degraded(peer) is False, "the records have a quorum")
         assert "records" not in peer.run("status", "-v").stdout
         assert json.loads(peer.run("status", "--json").stdout)["node"]["epoch"] == 2

@@ -17,6 +17,7 @@ from gossipcache.model.results import Progress
 from gossipcache.model.units import format_size
 from gossipcache.node.fetch.patch_fetch import STALL_TIMEOUT_S
 from gossipcache.requests import FetchRequest, TaskQuery
+from tests.control import call_api
 from tests.e2e.cluster import BackgroundCall, Node, create_cluster, throttle_uploads, wait_until
 
 pytestmark = pytest.mark.slow
@@ -57,7 +58,7 @@ def publish(node: Node, path: Path, content: bytes, name: str = "model") -> str:
 
 def wait_for_version(follower: Node, digest: str) -> None:
     def is_complete() -> bool:
-        [task] = follower.client.call("GET", "/v1/pins")["entries"]
+        [task] = call_api(follower.client, "GET", "/v1/pins")["entries"]
         return (task["state"], task["digest"]) == ("complete", digest)
 
     wait_until(is_complete, "the follower has the version")

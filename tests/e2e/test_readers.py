@@ -13,6 +13,7 @@ import pytest
 
 from gossipcache.requests import StatusRequest
 from gossipcache.testing import LocalNode, cluster
+from tests.control import call_api
 from tests.e2e.cluster import PIECE_BYTES
 from tests.gateway.conftest import GatewayClient
 
@@ -36,7 +37,7 @@ def nodes() -> Iterator[list[LocalNode]]:
     settings = {"gateway.listen": "127.0.0.1:0", "transfer.leaf_size_bytes": PIECE_BYTES}
     with cluster(nodes=1 + READERS, settings=settings) as started:
         # A slow source makes the reads overlap, however far apart they start.
-        started[0].client.call("PUT", "/v1/limits", body={"upload_rate": "1MiB/s"})
+        call_api(started[0].client, "PUT", "/v1/limits", body={"upload_rate": "1MiB/s"})
         yield started
 
 

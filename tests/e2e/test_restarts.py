@@ -21,6 +21,7 @@ from gossipcache.home.directory import Home
 from gossipcache.model.results import DrainResult
 from gossipcache.model.warnings import OPEN_PORT_WARNING
 from gossipcache.requests import DrainRequest
+from tests.control import call_api
 from tests.e2e.cluster import LIMIT_S, Node, create_cluster, random_file, wait_until
 from tests.forkserver import run_forked
 
@@ -53,7 +54,9 @@ class Machine:
     def wait_for_member_names(self, count: int) -> set[str]:
         """Wait for `count` live members and return their names."""
         query = {"expect": count, "timeout_s": LIMIT_S}
-        answer = ControlClient(self.home).call("GET", "/v1/members", query=query, timeout_s=LIMIT_S)
+        answer = call_api(
+            ControlClient(self.home), "GET", "/v1/members", query=query, timeout_s=LIMIT_S
+        )
         return {item["name"] for item in answer["members"] if item["state"] == "alive"}
 
     def read_saved_member_names(self) -> set[str]:
@@ -99,7 +102,7 @@ def test_restarted_node_tells_crashed_member_from_stopped_one(machines: list[Mac
     mine.wait_for_member_names(3)
 
     def list_states() -> dict[str, str]:
-        answer = ControlClient(mine.home).call("GET", "/v1/members")
+        answer = call_api(ControlClient(mine.home), "GET", "/v1/members")
         return {item["name"]: item["state"] for item in answer["members"]}
 
     crashed.kill()

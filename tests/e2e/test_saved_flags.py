@@ -18,6 +18,7 @@ from gossipcache.cli.options import global_options
 from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import read_settings
 from gossipcache.home.directory import Home, parse_ready_line
+from tests.control import call_api
 from tests.e2e.test_restarts import Machine
 from tests.gateway.test_tls import create_certificate
 
@@ -101,7 +102,7 @@ def test_every_flag_survives_every_kind_of_start(
         settings, ready = read_running(home)
         assert (settings, ready.keys()) == (first, first_ready.keys())
         assert ready["listen"] == first_ready["listen"]
-        assert ControlClient(home).call("GET", "/v1/limits")["upload_rate"] == 2**20
+        assert call_api(ControlClient(home), "GET", "/v1/limits")["upload_rate"] == 2**20
 
     assert run(home, "node", "restart") == 0
     check_node()
@@ -176,5 +177,5 @@ def test_member_keeps_address_and_seeds_when_stopped_right_after_join(
 def test_config_set_changes_limit_of_running_node(home: Home) -> None:
     assert run(home, "node", "start", "--upload-rate", "1MiB/s") == 0
     assert run(home, "config", "set", "transfer.upload_rate", "2MiB/s") == 0
-    assert ControlClient(home).call("GET", "/v1/limits")["upload_rate"] == 2 * 2**20
+    assert call_api(ControlClient(home), "GET", "/v1/limits")["upload_rate"] == 2 * 2**20
     assert run(home, "node", "start", "--upload-rate", "1MiB/s") == 1

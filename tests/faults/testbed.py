@@ -22,6 +22,7 @@ from gossipcache import Cache
 from gossipcache.errors import GossipcacheError
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.ids import CONFLICT_TAG_PREFIX
+from tests.control import call_api
 from tests.e2e.cluster import Node, list_open_files
 from tests.faults.disk import Disk, mount_disk
 from tests.faults.history import ResourceSample
@@ -235,7 +236,9 @@ class Testbed:
         """Poll the nodes, and return the totals of all processes that have ever been polled."""
         for host in self.hosts:
             with suppress(GossipcacheError):
-                metrics = host.node.client.call("GET", "/v1/status", timeout_s=TIMEOUT_S)["metrics"]
+                metrics = call_api(host.node.client, "GET", "/v1/status", timeout_s=TIMEOUT_S)[
+                    "metrics"
+                ]
                 self._patch_metrics[host.name, host.node.pid] = {
                     name: value for name, value in metrics.items() if name.startswith("patch")
                 }

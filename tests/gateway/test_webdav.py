@@ -11,6 +11,7 @@ from contextlib import closing
 import pytest
 
 from gossipcache.testing import cluster
+from tests.control import call_api
 from tests.gateway.conftest import GatewayClient
 
 Gateways = tuple[GatewayClient, GatewayClient]
@@ -236,12 +237,12 @@ def test_node_does_not_report_a_shutdown_when_client_hangs_up() -> None:
     with cluster(nodes=2, settings={"gateway.listen": "127.0.0.1:0"}) as (holder, reader):
         holder.import_bytes(os.urandom(2**23), "large")
         # The response then waits for a piece, where only a cancellation can end it.
-        holder.client.call("PUT", "/v1/limits", body={"upload_rate": "1MiB/s"})
+        call_api(holder.client, "PUT", "/v1/limits", body={"upload_rate": "1MiB/s"})
         gateway = GatewayClient(reader)
         with closing(http.client.HTTPConnection(gateway.address)) as connection:
             connection.request("GET", "/cache/large")
             with connection.getresponse() as response:
                 assert response.read(1)
-        holder.client.call("PUT", "/v1/limits", body={"upload_rate": "none"})
+        call_api(holder.client, "PUT", "/v1/limits", body={"upload_rate": "none"})
         assert gateway("GET", "/cache/large").status == 200
         assert "shutting down" not in (reader.home / "node.log").read_text()

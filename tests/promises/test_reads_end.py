@@ -27,6 +27,7 @@ from gossipcache.home.directory import Home
 from gossipcache.requests import DeleteRequest, ResolveRequest, StatusRequest, TaskQuery
 from gossipcache.system.daemonize import raise_open_file_limit
 from gossipcache.testing import LocalNode, cluster
+from tests.control import call_api
 from tests.e2e.cluster import THROTTLED_RATE, BackgroundCall, wait_until
 from tests.promises.read_cases import LEAF_BYTES, NEW, OLD, Case, Kind, Past, read_files
 from tests.promises.readers import (
@@ -137,9 +138,9 @@ def prepare(cells: list[Cell], holder: LocalNode, reader: LocalNode) -> None:
     run_step(drop_old_version, (cell for cell in cells if cell.case.past is Past.OUTPUT))
     patched = [cell for cell in cells if cell.case.past is Past.PATCH_BASE]
     # A patch is created only if it saves time. On a slow link it does, however busy the CPU is.
-    reader.client.call("PUT", "/v1/limits", body={"download_rate": THROTTLED_RATE})
+    call_api(reader.client, "PUT", "/v1/limits", body={"download_rate": THROTTLED_RATE})
     run_step(publish_patch, patched)
-    reader.client.call("PUT", "/v1/limits", body={"download_rate": "none"})
+    call_api(reader.client, "PUT", "/v1/limits", body={"download_rate": "none"})
     assert get_metric(holder, "patches_created") == len(patched)
     run_step(publish_new_version, (cell for cell in cells if cell.case.past is not Past.PATCH_BASE))
     run_step(begin_read, cells)

@@ -19,6 +19,7 @@ from gossipcache.model.ids import Address, TaskId
 from gossipcache.protocol.messages.records import ReadRecordsRequest, ReadRecordsResponse
 from gossipcache.protocol.messages.schedule import HoldersRequest, HoldersResponse
 from gossipcache.protocol.signing import Identity
+from tests.control import call_api
 from tests.e2e.cluster import (
     LIMIT_S,
     Node,
@@ -137,7 +138,7 @@ def member_incarnations(node: Node) -> dict[tuple[str, ...], int]:
     node.expect_members(2)
     return {
         (member["id"], member["name"], member["address"], *member["roles"]): member["incarnation"]
-        for member in node.client.call("GET", "/v1/members")["members"]
+        for member in call_api(node.client, "GET", "/v1/members")["members"]
     }
 
 

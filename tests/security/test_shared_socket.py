@@ -16,6 +16,7 @@ from gossipcache.client.api import ControlClient
 from gossipcache.daemon.handlers import HANDLERS
 from gossipcache.errors import NotPermitted
 from gossipcache.home.directory import Home
+from tests.control import call_api
 
 CLUSTER_SECRET = "0123456789abcdef" * 4
 GATEWAY_TOKEN = "gateway-token-of-sufficient-length"
@@ -58,12 +59,12 @@ def container(home: Home, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
 @pytest.mark.slow
 def test_container_cannot_create_invite(container: Home) -> None:
     with pytest.raises(NotPermitted):
-        ControlClient(container).call("POST", "/v1/invites", body={})
+        call_api(ControlClient(container), "POST", "/v1/invites", body={})
 
 
 @pytest.mark.slow
 def test_container_cannot_read_credentials(home: Home, container: Home) -> None:
-    invite = ControlClient(home).call("POST", "/v1/invites", body={})["code"]
+    invite = call_api(ControlClient(home), "POST", "/v1/invites", body={})["code"]
     credentials = home.read_credentials()
     assert credentials is not None
     signing_key = credentials.signing_seed
@@ -78,7 +79,7 @@ def test_container_cannot_read_credentials(home: Home, container: Home) -> None:
         method, path = request_type.route.split()
         describes_node = path.startswith("/v1/") and "{name}" not in path
         if (request_type.required_role, method) == ("user", "GET") and describes_node:
-            response = str(ControlClient(container).call("GET", path))
+            response = str(call_api(ControlClient(container), "GET", path))
             assert not [secret for secret in secrets if secret in response], path
 
 

@@ -16,6 +16,7 @@ import pytest
 
 from gossipcache.gateway.mirror.metrics import ByteSource
 from gossipcache.testing import cluster
+from tests.control import call_api
 from tests.e2e.cluster import wait_until
 from tests.fakes.origin import COMMIT, FakeHub, OriginRequest, OriginResponse
 from tests.gateway.conftest import LIMIT_S, GatewayClient
@@ -199,7 +200,7 @@ def test_mirror_counts_hits_and_bytes_by_source(gateways: list[GatewayClient]) -
     def read_counters() -> Counter[str]:
         counters = Counter[str]()
         for gateway in gateways:
-            counters.update(gateway.node.client.call("GET", "/v1/status")["metrics"])
+            counters.update(call_api(gateway.node.client, "GET", "/v1/status")["metrics"])
         return counters
 
     before = read_counters()
@@ -211,7 +212,7 @@ def test_mirror_counts_hits_and_bytes_by_source(gateways: list[GatewayClient]) -
     sent = {source: added[f"mirror_sent_bytes_hub_{source}"] for source in get_args(ByteSource)}
     assert sum(sent.values()) == 4 * SIZE
     assert sent["peer"] in (SIZE, 2 * SIZE), "one node may have the second copy"
-    members = gateways[0].node.client.call("GET", "/v1/overview")["members"]
+    members = call_api(gateways[0].node.client, "GET", "/v1/overview")["members"]
     hits = sum(one["usage"]["mirror"]["hits"] for one in members)
     assert hits == read_counters()["mirror_downloads_hub_hit"]
 
