@@ -293,16 +293,14 @@ class OutputComparison:
         self.keep_file(parts, attributes)
         return True
 
-    def keep_symlink(self, target: str, parts: PathParts) -> bool:
-        """Leave an existing symlink to `target` in place, and return whether there is one."""
+    def keep_symlink(self, target: str, parts: PathParts) -> None:
+        """Leave an existing symlink to `target` in place, if there is one."""
         if parts not in self.replacing:
-            return False
+            return
         with suppress(OSError):
             if self._disk.read_symlink(self._dirs.locate(parts)) == target:
                 del self.replacing[parts], self.reserved[parts]
                 self._unchanged.add(parts)
-                return True
-        return False
 
     def plan_private_mode(self, parts: PathParts) -> int | None:
         """Return the mode that makes an existing directory private, or None to leave it alone.

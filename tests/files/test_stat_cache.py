@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from gossipcache.files.stat_cache import CachedFile, FileStamp, StatCache, is_settled
+from gossipcache.files.stat_cache import CachedFile, FileStamp, find_unchanged, is_settled
 from gossipcache.system.filesystem import FileStat
 
 SECOND_NS = 10**9
@@ -16,10 +16,10 @@ STAT = FileStat("file", 7, 100, 5, 0o644, 4096, ctime_ns=9)
 
 @pytest.mark.parametrize("field", ["size", "inode", "mtime_ns", "ctime_ns"])
 def test_find_misses_when_the_stamp_differs(field: str) -> None:
-    cache = StatCache({b"a": CachedFile(FileStamp.from_stat(STAT), b"id")})
+    files = {b"a": CachedFile(FileStamp.from_stat(STAT), b"id")}
     change: dict[str, Any] = {field: 1}
-    assert cache.find(b"a", STAT) == b"id"
-    assert cache.find(b"a", replace(STAT, **change)) is None
+    assert find_unchanged(files, b"a", STAT) == files[b"a"]
+    assert find_unchanged(files, b"a", replace(STAT, **change)) is None
 
 
 @pytest.mark.parametrize(

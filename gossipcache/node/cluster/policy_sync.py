@@ -44,7 +44,7 @@ from gossipcache.system.metrics import Metrics
 GOSSIP_FANOUT = 4
 
 
-@dataclass
+@dataclass(repr=False)  # The credentials hold the signing key.
 class PolicyService:
     """The service that keeps this node's `TrustStore` and credentials file up to date.
 
