@@ -23,7 +23,7 @@ from gossipcache.net.interface import RpcTransport
 from gossipcache.protocol.codec import Message
 from gossipcache.protocol.manifest import Manifest
 from gossipcache.requests import TaskQuery
-from gossipcache.system.concurrency import run_with_background
+from gossipcache.system.concurrency import for_each_concurrent, run_with_background
 from gossipcache.system.env import Env
 from gossipcache.transfer.download.progress import DownloadTraffic
 
@@ -210,7 +210,5 @@ class Members:
                     node, request, response_type, timeout_s
                 )
 
-        async with trio.open_nursery() as nursery:
-            for node in nodes:
-                nursery.start_soon(send_request, node)
+        await for_each_concurrent(nodes, send_request)
         return responses

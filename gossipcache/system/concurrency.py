@@ -102,9 +102,9 @@ def log_failure(metrics: Metrics, description: str, error: BaseException) -> Non
 
 
 async def for_each_concurrent(
-    items: Iterable[T], run: Callable[[T], Awaitable[None]], *, limit: int
+    items: Iterable[T], run: Callable[[T], Awaitable[None]], *, limit: int | None = None
 ) -> None:
-    """Call `run` on every item, with at most `limit` calls in progress at a time."""
+    """Call `run` on all items at once, or with at most `limit` calls in progress at a time."""
     pending = iter(items)
 
     async def worker(first: T) -> None:
@@ -118,7 +118,7 @@ async def for_each_concurrent(
 
 
 async def map_concurrent(
-    items: Sequence[T], run: Callable[[T], Awaitable[R]], *, limit: int
+    items: Sequence[T], run: Callable[[T], Awaitable[R]], *, limit: int | None = None
 ) -> list[R]:
     """Call `run` on every item like `for_each_concurrent`, and return the results in order.
 

@@ -27,7 +27,7 @@ from gossipcache.protocol.messages.diagnostics import (
     PathProbeRequest,
     PathProbeResponse,
 )
-from gossipcache.system.concurrency import map_concurrent
+from gossipcache.system.concurrency import for_each_concurrent, map_concurrent
 from gossipcache.system.env import Env
 from gossipcache.system.rate_limit import TokenBucket
 
@@ -80,9 +80,7 @@ class HealthChecker:
             with suppress(GossipcacheError):
                 skews[node] = await self.measure_clock_skew(node)
 
-        async with trio.open_nursery() as nursery:
-            for node in others:
-                nursery.start_soon(measure, node)
+        await for_each_concurrent(others, measure)
         return tuple(skews[node] for node in others if node in skews)
 
     async def measure_clock_skew(self, node: NodeId) -> ClockOffset:

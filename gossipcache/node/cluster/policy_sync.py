@@ -36,7 +36,7 @@ from gossipcache.protocol.messages.enrollment import (
 )
 from gossipcache.protocol.policy import Policy, amend_policy, merge_policies, sign_policy
 from gossipcache.protocol.signing import Signed
-from gossipcache.system.concurrency import Wakeup, supervise
+from gossipcache.system.concurrency import Wakeup, for_each_concurrent, supervise
 from gossipcache.system.env import Env
 from gossipcache.system.filesystem import write_file_atomically
 from gossipcache.system.metrics import Metrics
@@ -178,9 +178,8 @@ class PolicyService:
                 await self.rpc.notify(node, update)
 
         others = sorted(self.get_members())
-        async with trio.open_nursery() as nursery:
-            for node in self.env.rng.sample(others, min(GOSSIP_FANOUT, len(others))):
-                nursery.start_soon(notify, node)
+        recipients = self.env.rng.sample(others, min(GOSSIP_FANOUT, len(others)))
+        await for_each_concurrent(recipients, notify)
 
     async def _handle_policy_request(self, _peer: Peer, _message: PolicyRequest) -> PolicyResponse:
         return PolicyResponse(signing_keys=self.trust.signed_keys, policy=self.trust.signed_policy)

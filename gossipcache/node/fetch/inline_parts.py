@@ -88,7 +88,7 @@ class InlinePartClient:
                 return await self._send_request(holder, request, window)
 
         offsets = range(0, size, MAX_INLINE_CONTENT_BYTES)
-        parts = await map_concurrent(offsets, fetch_part, limit=len(offsets))
+        parts = await map_concurrent(offsets, fetch_part)
         # Blobs that are returned together are stored together, which shares their syncs.
         if window.borrowed_tokens:
             with trio.move_on_after(GROUP_COMMIT_DELAY_S):
