@@ -11,6 +11,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from gossipcache.model.fields import Digest
 from gossipcache.protocol.codec import CompactRecord, MapRecord, Message
 from gossipcache.protocol.policy import EncodedAdmission, GrantedRoles
 from gossipcache.protocol.signing import Signed
@@ -53,7 +54,7 @@ class EnrollmentClaim(CompactRecord, frozen=True):
     """The invite token and root certificate hash, which a joining node signs with its key."""
 
     token: Annotated[bytes, Meta(max_length=64)]
-    root_hash: Annotated[bytes, Meta(min_length=32, max_length=32)]
+    root_hash: Digest
 
 
 class EnrollmentRequest(Message, frozen=True, kw_only=True, tag="ask-admission"):
