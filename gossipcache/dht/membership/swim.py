@@ -316,28 +316,30 @@ class SwimCore:
             self._emit(StartPushPull(node))
         return self._drain_effects(now)
 
+    @property
+    def _lease_schedulers(self) -> list[NodeId]:
+        """The schedulers with which this node renews its lease."""
+        return self.table.get_lease_schedulers(self.me.node_id)
+
     def on_lease_failure(self, node: NodeId, now: float) -> list[SwimEffect]:
         """Handle a failed lease renewal by trying another scheduler.
 
         This lets the peer recover even if all of its lease schedulers fail at once.
         """
-        lease_schedulers = self.table.get_lease_schedulers(self.me.node_id)
-        if node in lease_schedulers:
-            for other in self.table.sample_schedulers(1, exclude=tuple(lease_schedulers)):
+        if node in self._lease_schedulers:
+            for other in self.table.sample_schedulers(1, exclude=tuple(self._lease_schedulers)):
                 self._emit(RenewLease(other.node_id))
         return self._drain_effects(now)
 
     def is_isolated(self, now: float) -> bool:
         """Return whether this is a peer whose lease renewals have been failing for a while."""
         silent_s = now - self._renewed_at
-        is_peer = not self.me.is_scheduler and bool(
-            self.table.get_lease_schedulers(self.me.node_id)
-        )
+        is_peer = not self.me.is_scheduler and bool(self._lease_schedulers)
         return is_peer and silent_s > PEER_ISOLATION_INTERVALS * self._config.probe_interval_s
 
     def _on_own_record_delivered(self, node: NodeId) -> None:
         """Stop broadcasting a peer's own record once one of its lease schedulers has it."""
-        if not self.me.is_scheduler and node in self.table.get_lease_schedulers(self.me.node_id):
+        if not self.me.is_scheduler and node in self._lease_schedulers:
             self._queue.discard(self.me.node_id)
 
     def _probe_expired_peers(self, now: float) -> None:
@@ -353,7 +355,7 @@ class SwimCore:
             if phase == "left":
                 self._timers.set("gossip-tick", now)
                 if not self.me.is_scheduler:
-                    for scheduler in self.table.get_lease_schedulers(self.me.node_id):
+                    for scheduler in self._lease_schedulers:
                         self._emit(StartPushPull(scheduler))
         return self._drain_effects(now)
 
@@ -374,7 +376,7 @@ class SwimCore:
         recipients = list(self.table.live_peers) if self.is_isolated(now) else []
         self.state.update_profile("joining", roles=roles)
         self._renewed_at = self._last_received_at = now
-        for node in (*recipients, *self.table.get_lease_schedulers(self.me.node_id)):
+        for node in (*recipients, *self._lease_schedulers):
             self._emit(StartPushPull(node))
         for member in self.table.sample_schedulers(self.table.live_count) if recipients else ():
             self._start_probe(member.node_id, now)
@@ -564,7 +566,7 @@ class SwimCore:
     def _on_probe_tick(self, now: float) -> None:
         if not self.me.is_scheduler:
             self._timers.set("probe-tick", now + self._config.probe_interval_s)
-            schedulers = self.table.get_lease_schedulers(self.me.node_id)
+            schedulers = self._lease_schedulers
             if schedulers:
                 self._renewal_count += 1
                 self._emit(RenewLease(schedulers[self._renewal_count % len(schedulers)]))
