@@ -33,13 +33,15 @@ READAHEAD_BYTES = 16 * 2**20
 """When a reader blocks on a piece, this much of the data ahead of it is prioritized too."""
 
 
+@dataclass
 class _StoredFile:
     """A blob's file in the store, which is opened on first use. The methods block."""
 
-    def __init__(self, store: Store, info: BlobInfo, tree: DigestTree | None) -> None:
-        self.tree = tree
-        self._store = store
-        self._info = info
+    store: Store
+    info: BlobInfo
+    tree: DigestTree | None
+
+    def __post_init__(self) -> None:
         self._file: DiskFile | None = None
         self._row: Blob | None = None
         """The blob's row at the time when `_file` was opened."""
@@ -49,13 +51,13 @@ class _StoredFile:
         return self._file is not None
 
     def open(self) -> tuple[DiskFile, DigestTree]:
-        blob_id = self._info.blob_id
+        blob_id = self.info.blob_id
         if self._file is None or self.tree is None:
-            self._row = self._store.catalog.get_blob(blob_id)
+            self._row = self.store.catalog.get_blob(blob_id)
             if self.tree is None:
-                self.tree, self._file = self._store.reader.open_with_tree(blob_id)
+                self.tree, self._file = self.store.reader.open_with_tree(blob_id)
             else:
-                self._file = self._store.reader.open(blob_id)
+                self._file = self.store.reader.open(blob_id)
         return self._file, self.tree
 
     def close(self) -> None:
@@ -66,14 +68,14 @@ class _StoredFile:
         """Close the file if an import has completed the blob, in a new file."""
         if self._row is None:
             return
-        if self._row.location != self._store.catalog.get_blob(self._info.blob_id).location:
+        if self._row.location != self.store.catalog.get_blob(self.info.blob_id).location:
             self.close()
             self._file = None
 
     def read_leaves(self, leaves: range) -> bytes:
         file, tree = self.open()
-        with self._store.reader.record_failure(self._info.blob_id):
-            return read_leaves(file, self._info, tree, leaves)
+        with self.store.reader.record_failure(self.info.blob_id):
+            return read_leaves(file, self.info, tree, leaves)
 
 
 @dataclass
