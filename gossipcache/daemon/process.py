@@ -238,7 +238,7 @@ async def _serve_until_stopped(
 async def _report_ready(node: Node, ready: str, on_ready: ReadyCallback) -> None:
     """Report that the node is ready, after waiting briefly to see whether it joins the cluster."""
     if not await node.wait_for_join(JOIN_WARNING_DELAY_S):
-        for problem in node.list_problems():
+        for problem in node.services.status.list_problems():
             _log.info(problem.message)
         await node.wait_for_join(READY_JOIN_TIMEOUT_S - JOIN_WARNING_DELAY_S)
     on_ready(ready)

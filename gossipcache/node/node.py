@@ -204,13 +204,8 @@ class Node:
         "list", lambda services: services.inspector.list_cluster_tasks
     )
     resolve = _delegate(lambda services: services.resolver.resolve_for_later_read)
-    find_directory = _delegate(lambda services: services.resolver.find_directory)
-    create_once = _delegate(lambda services: services.once.create_once)
     open_reader = _delegate(lambda services: services.readers.open_reader)
-    wait_for_version = _delegate(lambda services: services.inspector.wait_for_version)
     list_tasks = _delegate(lambda services: services.maintenance.list_tasks)
-    measure_usage = _delegate(lambda services: services.maintenance.measure_usage)
-    unpin = _delegate(lambda services: services.pins.unpin)
     verify = _delegate(lambda services: services.maintenance.verify)
     gc = _delegate(lambda services: services.sweeper.sweep_and_collect_garbage)
 
@@ -337,14 +332,11 @@ class Node:
 
     revoke = _delegate(lambda services: services.admin.revoke)
     forget = _delegate(lambda services: services.forgetter.forget)
-    recover = _delegate(lambda services: services.recovery.recover)
 
     # Status
 
     status = _delegate(lambda services: services.status.describe_node)
     members = _delegate(lambda services: services.status.list_members)
-    describe_ring = _delegate(lambda services: services.status.describe_ring)
-    list_problems = _delegate(lambda services: services.status.list_problems)
     name_offline_machines = _delegate(lambda services: services.status.name_offline_machines)
 
     async def wait_for_join(self, timeout_s: float) -> bool:

@@ -392,7 +392,7 @@ class SimCluster(Fleet):
         """Return a task's owner, its replicas and the other running nodes, as seen by `name`."""
 
         async def query_ring(node: SimNode) -> tuple[str, list[str], list[str]]:
-            found = node.describe_ring(TaskQuery(cid))
+            found = node.services.status.describe_ring(TaskQuery(cid))
             if found.owner is None:
                 raise NotReady("no schedulers are known")
             owner, *replicas = map(self.name_of, (found.owner, *found.replicas))

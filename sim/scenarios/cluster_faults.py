@@ -139,7 +139,7 @@ class _FaultRun:
         first, *others = self._trusted
         await cluster.run_on_node(
             first,
-            lambda node: node.recover(
+            lambda node: node.services.recovery.recover(
                 cluster.authority.root_key.seed,
                 trusted=others,
                 without=[thief],

@@ -111,7 +111,9 @@ async def owner_death_while_forming(ctx: ScenarioContext) -> None:
 
     assert await cluster.expect_eventually("some node is not the owner", has_non_owner, 30.0)
     holder = cluster.streams.get("scenario").choice(non_owners)
-    cluster.metrics["schedulers"] = len(cluster.node(holder).describe_ring(None).schedulers)
+    cluster.metrics["schedulers"] = len(
+        cluster.node(holder).services.status.describe_ring(None).schedulers
+    )
     await cluster.import_content(holder, CID, FILE_BYTES)
     owner, replicas, _ = await cluster.find_record_replicas(holder, CID)
     await ctx.faults.inject(Kill(node=owner if owner != holder else replicas[0]))
@@ -203,7 +205,7 @@ async def _import_until_killed(cluster: SimCluster, victim: str) -> None:
 
 def _get_owner(cluster: SimCluster, name: str) -> str | None:
     """Return the task's owner according to one node, or None if its ring is still empty."""
-    owner = cluster.node(name).describe_ring(TaskQuery(CID)).owner
+    owner = cluster.node(name).services.status.describe_ring(TaskQuery(CID)).owner
     return None if owner is None else cluster.name_of(owner)
 
 

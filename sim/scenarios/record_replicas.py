@@ -136,7 +136,7 @@ async def stat_redirected_from_stale_ring(ctx: ScenarioContext) -> None:
         lambda: all(_get_record_payload(cluster, name, cid) is None for name in old),
         within_s=20.0,
     )
-    if len(cluster.node(reader).describe_ring(None).schedulers) == len(ids):
+    if len(cluster.node(reader).services.status.describe_ring(None).schedulers) == len(ids):
         return  # The reader learned of the new ring anyway.
     started = cluster.clock.now
     await cluster.stat(reader, cid)
@@ -180,7 +180,8 @@ async def read_with_outdated_ring(ctx: ScenarioContext) -> None:
     await cluster.expect_eventually(
         "the new schedulers are on the ring",
         lambda: all(
-            len(cluster.node(n).describe_ring(None).schedulers) == ctx.nodes + 2 for n in others
+            len(cluster.node(n).services.status.describe_ring(None).schedulers) == ctx.nodes + 2
+            for n in others
         ),
         within_s=PARTITION_DURATION_S,
     )

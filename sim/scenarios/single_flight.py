@@ -51,7 +51,7 @@ async def single_flight(ctx: ScenarioContext) -> None:
     async def call(name: str) -> None:
         async def work(node: SimNode) -> None:
             with suppress(_CreateFailed):
-                await node.create_once(TaskQuery(CID), partial(create, name, node))
+                await node.services.once.create_once(TaskQuery(CID), partial(create, name, node))
                 await node.stat(TaskQuery(CID))
 
         await trio.sleep(rng.uniform(0.0, 0.05))
@@ -83,7 +83,9 @@ async def once_during_reboot(ctx: ScenarioContext) -> None:
     async def keep_calling(name: str) -> None:
         while True:
             await trio.sleep(rng.uniform(0.0, 2.0))
-            await cluster.run_on_node(name, lambda node: node.create_once(TaskQuery(CID), create))
+            await cluster.run_on_node(
+                name, lambda node: node.services.once.create_once(TaskQuery(CID), create)
+            )
 
     await ctx.faults.inject(Kill(node=holder))
     async with trio.open_nursery() as nursery:

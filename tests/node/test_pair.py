@@ -165,6 +165,6 @@ def test_name_does_not_move_back_when_provisional_replace_expires(has_conflict: 
                 with pytest.raises(EntryNotFound):
                     await read_content(world, machine, "model")
         assert not any(item.expires_at for item in list_references(world, "n1"))
-        assert not world.node("n1").list_problems()
+        assert not world.node("n1").services.status.list_problems()
 
     run_in_cluster(test, nodes=2)

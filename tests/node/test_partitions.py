@@ -93,7 +93,9 @@ def test_provisional_write_becomes_conflict_copy_when_name_has_changed(has_base:
             assert not (await put(world, "n0", b"release", replace=True)).warnings
             await put(world, "n2", b"laptop", replace=True)
         assert await read_all_tags(world, "n1") == {"": b"release", "conflict": b"laptop"}
-        assert [problem.code for problem in world.node("n2").list_problems()] == ["conflict"]
+        assert [problem.code for problem in world.node("n2").services.status.list_problems()] == [
+            "conflict"
+        ]
 
     run_in_cluster(test)
 
@@ -257,7 +259,7 @@ def test_survivor_of_two_imports_replaces_and_exports() -> None:
         assert await forget(world, "n1", node_id(world, "n0")) == 2
         await world.delete("n1", "other")
         assert not (await world.export("n1", "model")).warnings
-        assert not world.node("n1").list_problems()
+        assert not world.node("n1").services.status.list_problems()
 
     run_in_cluster(test, nodes=2)
 

@@ -130,7 +130,9 @@ def test_recovery_ends_dials_of_stolen_machine(restarted: list[str]) -> None:
         await world.wait_converged(3)
         key = world.authority.root_key.seed
 
-        await world.run_on_node("n0", lambda node: node.recover(key, trusted=["n1", "n2"]))
+        await world.run_on_node(
+            "n0", lambda node: node.services.recovery.recover(key, trusted=["n1", "n2"])
+        )
 
         await trio.sleep(5.0)
         assert await count_dials(world, "n3") == 0

@@ -40,7 +40,7 @@ async def download_model(scenario: MirrorScenario, node: str) -> None:
 
 async def list_rows(scenario: MirrorScenario, node_name: str) -> list[UsageRow]:
     async def measure(node: SimNode) -> list[UsageRow]:
-        usage = await node.measure_usage(node.config.home, [])
+        usage = await node.services.maintenance.measure_usage(node.config.home, [])
         return [row for row in usage.rows if row.reason == "mirrored"]
 
     return await scenario.cluster.world.run_on_node(node_name, measure)
@@ -145,7 +145,7 @@ def test_pinned_model_outlasts_expiry_and_gc(
         await download_model(scenario, pinner)
         assert [row.pinned for row in await list_rows(scenario, pinner)] == [True]
 
-        await world.run_on_node(pinner, lambda node: node.unpin(TaskQuery(CID)))
+        await world.run_on_node(pinner, lambda node: node.services.pins.unpin(TaskQuery(CID)))
         await world.run_on_node(pinner, lambda node: node.gc(evict_all=True))
         assert await list_rows(scenario, pinner) == []
 

@@ -29,7 +29,7 @@ async def reinstall(world: SimCluster, old: str, name: str) -> str:
 
 
 async def forget_as_hinted(world: SimCluster, machine: str) -> None:
-    (problem,) = world.node(machine).list_problems()
+    (problem,) = world.node(machine).services.status.list_problems()
     names = shlex.split(problem.hint.partition("cluster forget ")[2].removesuffix("'"))
     await world.run_on_node(machine, lambda node: node.forget(names))
 
@@ -46,8 +46,8 @@ def test_hinted_forget_restores_cluster_when_one_of_two_is_reinstalled(
         await forget_as_hinted(world, new if runs_on_new else survivor)
         await trio.sleep(20.0)
         assert list_complete(world, new) == ["report"]
-        assert not world.node(survivor).list_problems()
-        assert not world.node(new).list_problems()
+        assert not world.node(survivor).services.status.list_problems()
+        assert not world.node(new).services.status.list_problems()
         assert not (await world.import_content(new, "later", SIZE)).warnings
 
     run_in_cluster(test, nodes=2)
@@ -61,7 +61,7 @@ def test_offline_member_keeps_its_name_when_node_restarts() -> None:
         await world.stop("n0")
         await world.start("n0")
         await trio.sleep(30.0)
-        problems = world.node("n0").list_problems()
+        problems = world.node("n0").services.status.list_problems()
         (lost,) = (problem for problem in problems if problem.code == QuorumLost.code)
         assert "n1" in lost.message
         for problem in problems:
@@ -69,7 +69,10 @@ def test_offline_member_keeps_its_name_when_node_restarts() -> None:
         reachable = {member.name: member.reachable for member in world.node("n0").members()}
         assert reachable == {"n0": True, "n1": False}
         await trio.sleep(REJOIN_PERIOD_S)
-        assert any("forget n1'" in problem.hint for problem in world.node("n0").list_problems())
+        assert any(
+            "forget n1'" in problem.hint
+            for problem in world.node("n0").services.status.list_problems()
+        )
         result = await world.run_on_node("n0", lambda node: node.forget(["n1"]))
         assert [node.name for node in result.forgotten] == ["n1"]
         assert [member.name for member in world.node("n0").members()] == ["n0"]
@@ -99,7 +102,7 @@ def test_copies_are_restored_without_forget_when_one_of_three_is_reinstalled(los
         new = await reinstall(world, lost, lost)
         await trio.sleep(10.0)
         assert list_complete(world, new) == ["report"]
-        assert not world.node("n1").list_problems()
+        assert not world.node("n1").services.status.list_problems()
 
     run_in_cluster(test)
 

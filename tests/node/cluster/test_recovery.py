@@ -21,7 +21,9 @@ SIZE = 3000
 
 async def recover(world: SimCluster, name: str, **options: Any) -> RecoveryResult:
     root_seed = world.authority.root_key.seed
-    return await world.run_on_node(name, lambda node: node.recover(root_seed, **options))
+    return await world.run_on_node(
+        name, lambda node: node.services.recovery.recover(root_seed, **options)
+    )
 
 
 async def amend_policy(world: SimCluster, name: str, **changes: Any) -> None:
@@ -191,7 +193,7 @@ def test_recover_excludes_node_when_old_key_admits_it_meanwhile() -> None:
 def test_recover_changes_nothing_when_refused() -> None:
     async def test(world: SimCluster) -> None:
         with pytest.raises(NotPermitted):
-            await world.run_on_node("n0", lambda node: node.recover(bytes(32)))
+            await world.run_on_node("n0", lambda node: node.services.recovery.recover(bytes(32)))
         with pytest.raises(UsageError):
             await recover(world, "n0", without=["n0"])
         with pytest.raises(NotFound):
@@ -211,7 +213,11 @@ def test_recover_changes_nothing_when_refused() -> None:
 def test_recover_finishes_when_caller_is_cancelled() -> None:
     async def test(world: SimCluster) -> None:
         async def interrupt_and_repeat(_node: object) -> None:
-            start = partial(world.node("n0").recover, world.authority.root_key.seed, without=["n2"])
+            start = partial(
+                world.node("n0").services.recovery.recover,
+                world.authority.root_key.seed,
+                without=["n2"],
+            )
             with trio.move_on_after(0.5):
                 await start()
             with pytest.raises(Conflict):

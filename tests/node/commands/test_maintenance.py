@@ -205,7 +205,10 @@ def test_wait_for_members_timeout_reports_live_count() -> None:
 @pytest.mark.slow
 def test_all_nodes_agree_on_record_replicas() -> None:
     async def test(world: SimCluster) -> None:
-        rings = [world.node(name).describe_ring(query("report")) for name in world.running_names()]
+        rings = [
+            world.node(name).services.status.describe_ring(query("report"))
+            for name in world.running_names()
+        ]
         assert len({(ring.digest, ring.owner, ring.replicas) for ring in rings}) == 1
         assert sum(share.share for share in rings[0].schedulers) == pytest.approx(1.0)
         assert len(rings[0].replicas) == 2

@@ -49,7 +49,7 @@ class Callers:
         with suppress(NodeKilled):
             warning = await self.world.run_on_node(
                 name,
-                lambda node: node.create_once(
+                lambda node: node.services.once.create_once(
                     NAME, partial(create, node), timeout_s=timeout_s, progress=progress
                 ),
             )

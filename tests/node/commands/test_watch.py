@@ -25,7 +25,10 @@ async def wait_for_version(
 ) -> EntryVersion | None:
     """Wait for a version newer than `after`. Return None on timeout."""
     found = await world.run_on_node(
-        name, lambda node: node.wait_for_version(query("latest"), after, timeout_s=timeout_s)
+        name,
+        lambda node: node.services.inspector.wait_for_version(
+            query("latest"), after, timeout_s=timeout_s
+        ),
     )
     return found.version
 

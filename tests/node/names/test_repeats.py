@@ -52,7 +52,9 @@ async def wait_for_change(
     """Wait as `follow` does once it has handled `seen`. Return None on timeout."""
     found = await world.run_on_node(
         machine,
-        lambda node: node.wait_for_version(query("latest"), seen.version, seen.digest, SETTLE_S),
+        lambda node: node.services.inspector.wait_for_version(
+            query("latest"), seen.version, seen.digest, SETTLE_S
+        ),
     )
     return found.version
 

@@ -66,7 +66,7 @@ async def restart(world: SimCluster, machine: str) -> None:
 
 
 def list_problem_codes(world: SimCluster, machine: str) -> list[str]:
-    return [problem.code for problem in world.node(machine).list_problems()]
+    return [problem.code for problem in world.node(machine).services.status.list_problems()]
 
 
 @pytest.mark.slow
