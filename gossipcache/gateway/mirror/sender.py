@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
 
 import trio
@@ -111,47 +112,43 @@ class FileSender:
         self._corrupt_until[file.key] = now + CORRUPTION_NOTICE_DURATION_S
 
 
+@dataclass
 class _RangeCopier:
     """Writes one range of a file, taking each part from the best source that has it."""
 
-    def __init__(
-        self,
-        sender: FileSender,
-        file: MirroredFile,
-        start: int,
-        stop: int,
-        write: Callable[[Buffer], Awaitable[None]],
-    ) -> None:
-        self._sender = sender
-        self._fetcher = sender.fetcher
-        self._metrics = sender.metrics
-        self._context = sender.context
-        self._file = file
-        self._start, self._offset, self._stop = start, start, stop
-        self._write = write
+    sender: FileSender
+    file: MirroredFile
+    start: int
+    stop: int
+    write: Callable[[Buffer], Awaitable[None]]
+
+    def __post_init__(self) -> None:
+        self._fetcher = self.sender.fetcher
+        self._context = self.sender.context
+        self._offset = self.start
         self._verifier: FileVerifier | None = None
         self._fetch: Future[FetchResult] | None = None
         self._is_miss = False
 
     async def run(self) -> None:
-        signed = await find_entry(self._context, self._file.key)
+        signed = await find_entry(self._context, self.file.key)
         if signed is not None:
             is_local = self._context.objects.is_cached(signed)
             try:
                 await self._copy_from_store(signed, "local" if is_local else "peer")
             except (IntegrityError, NodeUnreachable, NoSpace, EntryNotFound):
-                if self._offset > self._start:
+                if self._offset > self.start:
                     raise
-        if self._offset < self._stop:
+        if self._offset < self.stop:
             try:
                 await self._copy_uncached()
             except IntegrityError:
-                if self._file.is_spooled:
-                    self._sender.record_corruption(self._file)
+                if self.file.is_spooled:
+                    self.sender.record_corruption(self.file)
                 raise
 
     async def _copy_uncached(self) -> None:
-        file, size = self._file, self._stop - self._start
+        file, size = self.file, self.stop - self.start
         timeout_s = WHOLE_FILE_TIMEOUT_S
         if size == file.size:
             self._verifier = FileVerifier(self._context, file)
@@ -170,7 +167,7 @@ class _RangeCopier:
             self._fetch = fetch = self._fetcher.start_fetch(file)
             if not await self._follow_spool(fetch.done, timeout_s):
                 await self._copy_after_stall(fetch.done)
-            if self._offset < self._stop:
+            if self._offset < self.stop:
                 await self._copy_from_store(*await fetch.wait())
         except (Conflict, NoSpace, NotFound, NotPermitted, TimedOut):
             # It cannot be cached, or the origin has refused the caller who started the fetch.
@@ -185,7 +182,7 @@ class _RangeCopier:
 
     async def _follow_spool(self, done: trio.Event, timeout_s: float) -> bool:
         """Copy until the range or the fetch ends. Return False after `timeout_s` without data."""
-        while self._offset < self._stop and not done.is_set():
+        while self._offset < self.stop and not done.is_set():
             with trio.move_on_after(timeout_s) as waiting:
                 data, source = await self._read_spool(done)
             if waiting.cancelled_caught:
@@ -196,7 +193,7 @@ class _RangeCopier:
 
     async def _read_spool(self, done: trio.Event) -> tuple[bytes, ByteSource]:
         """Wait for the next bytes. They are empty if `done` is set first."""
-        context, members, file = self._context, self._context.members, self._file
+        context, members, file = self._context, self._context.members, self.file
 
         async def read() -> tuple[bytes, ByteSource]:
             while True:
@@ -204,7 +201,7 @@ class _RangeCopier:
                 if node is None or not members.is_trusted(node):
                     await trio.sleep(CLAIMANT_POLL_INTERVAL_S)
                     continue
-                data = await context.spools.read(node, file.task_id, self._offset, self._stop)
+                data = await context.spools.read(node, file.task_id, self._offset, self.stop)
                 if data:
                     return data, "origin" if node == members.node_id else "peer"
 
@@ -215,14 +212,14 @@ class _RangeCopier:
         return b"", "origin"
 
     async def _copy_from_store(self, signed: SignedManifest, source: ByteSource) -> None:
-        is_whole = self._stop - self._start == self._file.size
-        copy = self._fetcher.open_copy(signed, self._offset, self._stop, prefetch=is_whole)
+        is_whole = self.stop - self.start == self.file.size
+        copy = self._fetcher.open_copy(signed, self._offset, self.stop, prefetch=is_whole)
         async with copy as chunks:
             async for chunk in chunks:
                 await self._send(chunk, source)
 
     async def _copy_from_origin(self) -> None:
-        origin = self._fetcher.iter_origin(self._file, self._offset, self._stop)
+        origin = self._fetcher.iter_origin(self.file, self._offset, self.stop)
         async with aclosing(origin) as chunks:
             async for chunk in chunks:
                 await self._send(chunk, "origin")
@@ -232,12 +229,12 @@ class _RangeCopier:
         self._is_miss |= source == "origin"
         if self._verifier is not None:
             await self._verifier.update(chunk)
-        if self._offset == self._stop:
+        if self._offset == self.stop:
             if self._verifier is not None and self._fetch is not None:
                 # A client expects that what it has downloaded is cached.
                 with trio.move_on_after(MAX_RESPONSE_DELAY_S):
                     await self._fetch.done.wait()
-            downloads = self._metrics.misses if self._is_miss else self._metrics.hits
+            downloads = self.sender.metrics.misses if self._is_miss else self.sender.metrics.hits
             downloads.inc()
-        self._metrics.sent_bytes[source].inc(len(chunk))
-        await self._write(chunk)
+        self.sender.metrics.sent_bytes[source].inc(len(chunk))
+        await self.write(chunk)
