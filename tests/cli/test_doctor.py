@@ -85,7 +85,9 @@ def test_doctor_detects_clock_skew(
     run: RunCli, daemon: EmbeddedDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     offsets = [ClockOffset("ab" * 16, "far", skew_s, 0.01) for skew_s in (0.5, -90.0)]
-    monkeypatch.setattr(daemon.node, "measure_clock_offsets", AsyncMock(return_value=offsets))
+    monkeypatch.setattr(
+        daemon.node.services.health, "measure_clock_skews", AsyncMock(return_value=offsets)
+    )
     result = run("--json", "doctor")
     assert result.code == 1
     near, far = [check for check in result.json["checks"] if check["check"] == "clock far"]
@@ -99,7 +101,7 @@ def test_doctor_continues_after_failed_request(
     run: RunCli, daemon: EmbeddedDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     measure = AsyncMock(side_effect=TimedOut("no clock answers"))
-    monkeypatch.setattr(daemon.node, "measure_clock_offsets", measure)
+    monkeypatch.setattr(daemon.node.services.health, "measure_clock_skews", measure)
     result = run("doctor")
     assert result.code == 1
     assert "FAIL clocks: no clock answers" in result.out

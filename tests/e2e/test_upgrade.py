@@ -17,7 +17,7 @@ from tests.e2e.cluster import Node, create_cluster, random_file, wait_until
 
 PACKAGE = Path(gossipcache.__file__).parent
 NEW_FIELDS = {
-    "protocol/messages/membership.py": ["    digest: Annotated"],
+    "protocol/messages/membership.py": ["    digest: MemberListDigest"],
     "protocol/messages/records.py": ["    task_ids: TaskIdBatch"],
     # An array grows only at its end.
     "protocol/manifest.py": ["\n    @property\n    def blob("],
