@@ -7,13 +7,15 @@ from unittest.mock import Mock
 
 import pytest
 import trio
+from trio.testing import MockClock
 
 from gossipcache.errors import Busy
 from gossipcache.gateway.uploads import MAX_UPLOADS, MIN_EVICTED_IDLE_S, UploadManager
 
 
-@pytest.mark.usefixtures("autojump_clock")
-async def test_new_upload_displaces_only_one_that_has_been_idle() -> None:
+async def test_new_upload_displaces_only_one_that_has_been_idle(
+    autojump_clock: MockClock,
+) -> None:
     uploads = UploadManager(Mock(env=Mock(entropy=os.urandom)))
     oldest = uploads.start()
     await trio.sleep(MIN_EVICTED_IDLE_S / 2)

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import pytest
 import trio
+from trio.testing import MockClock
 
 from gossipcache.model.results import Progress
 from gossipcache.node.progress import MIN_REPORTED_STALL_S, ProgressTracker, run_with_progress
 
 
-@pytest.mark.usefixtures("autojump_clock")
 @pytest.mark.parametrize(("waits_for", "reports_per_s"), [("", 4), ("gpu1 (offline)", 1)])
 async def test_progress_is_reported_less_often_when_command_is_stalled(
-    waits_for: str, reports_per_s: int
+    autojump_clock: MockClock, waits_for: str, reports_per_s: int
 ) -> None:
     reports: list[Progress] = []
 
