@@ -76,11 +76,8 @@ class PolicyService:
     async def run(self) -> None:
         """Forward and persist policy updates, until cancelled."""
         async with trio.open_nursery() as nursery:
-            for name, loop in (
-                ("policy broadcast loop", self._broadcast_loop),
-                ("credentials save loop", self._save_loop),
-            ):
-                nursery.start_soon(supervise, self.metrics, name, loop)
+            nursery.start_soon(supervise, self.metrics, "policy broadcast", self._broadcast_loop)
+            nursery.start_soon(supervise, self.metrics, "credentials save loop", self._save_loop)
 
     # Changing the policy
 
