@@ -33,7 +33,7 @@ MAX_LISTING_BYTES = 256 * 2**20
 MIN_RUN_LEAVES = 8
 """On average a run is twice as long, so that half a leaf of padding costs about 3 %."""
 
-Segments = tuple[tuple[int, int, bool], ...]
+SegmentExtents = tuple[tuple[int, int, bool], ...]
 """The offset and the size in bytes of each segment of a blob, and whether it is one file."""
 
 
@@ -99,7 +99,7 @@ class Layout:
                 span.rank = _compute_rank(file)
         self._pad()
 
-    def choose_segments(self) -> Segments:
+    def choose_segments(self) -> SegmentExtents:
         """Return the value of `Manifest.segments`: large files first, and then groups of runs."""
         files = [span for span in self._spans if span.is_file]
         groups = self._group_runs(MAX_SEGMENTS - len(files))

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from itertools import accumulate
 
 from gossipcache.protocol.blob import LARGE_FILE_BYTES, LEAF_BYTES, MAX_SEGMENTS
-from gossipcache.protocol.layout import Segments
+from gossipcache.protocol.layout import SegmentExtents
 from gossipcache.sending.file_version import FileVersion
 from gossipcache.system.filesystem import FileStat, ReadOnlyFile
 
@@ -38,7 +38,7 @@ class ExternalFile(ReadOnlyFile):
         self.offsets = list(accumulate(padded_sizes, initial=0))
         self.has_failed = False
 
-    def list_segments(self) -> Segments:
+    def list_segments(self) -> SegmentExtents:
         """Return the value of `Manifest.segments`."""
         if not self._is_padded:
             return ()
