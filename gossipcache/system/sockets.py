@@ -7,7 +7,6 @@ import errno
 import fcntl
 import ipaddress
 import math
-import os
 import re
 import socket
 import struct
@@ -21,6 +20,7 @@ import trio
 from gossipcache.model.ids import Address, is_ip_address
 from gossipcache.system.env import DatagramRefused, DatagramSocket, Interface
 from gossipcache.system.fork_safety import close_in_forked_children
+from gossipcache.system.paths import make_os_error
 from gossipcache.system.tcp_stream import ClosedSocketTranslator, TcpStream, sockaddr_to_address
 
 MAX_DIAL_CANDIDATES = 8
@@ -163,7 +163,7 @@ class TrioNetwork:
         if failure is None:
             raise OSError(errno.EADDRNOTAVAIL, f"{address} did not resolve to any address")
         # Replace Trio's message, which repeats the address.
-        raise OSError(failure.errno, os.strerror(failure.errno)) if failure.errno else failure
+        raise make_os_error(failure.errno) if failure.errno else failure
 
     async def resolve(self, address: Address) -> list[Address]:
         return [Address(host, address.port) for _, host in await resolve_host(address)]
