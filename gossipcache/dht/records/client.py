@@ -197,7 +197,7 @@ class RecordClient:
 
     def __post_init__(self) -> None:
         self._ring_changed = Notifier()
-        """Set when schedulers join or leave, which may give a record a new owner."""
+        """Notified when schedulers join or leave, which may give a record a new owner."""
         self._schedulers: tuple[NodeId, ...] = ()
         self._request_scopes = WeakKeyDictionary[trio.CancelScope, None]()
         """The scopes of the requests in progress. Unlike a set, this has a reproducible order."""

@@ -47,7 +47,6 @@ class BucketHandlers:
 
     objects: ObjectStore
     paths: PathResolver
-
     bodies: BodyReader
     mirrored: Collection[str]
     """The names of the mirrored buckets."""

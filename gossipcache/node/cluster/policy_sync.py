@@ -76,7 +76,9 @@ class PolicyService:
     async def run(self) -> None:
         """Forward and persist policy updates, until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(supervise, self.metrics, "policy broadcast", self._broadcast_loop)
+            nursery.start_soon(
+                supervise, self.metrics, "policy broadcast loop", self._broadcast_loop
+            )
             nursery.start_soon(supervise, self.metrics, "credentials save loop", self._save_loop)
 
     # Changing the policy

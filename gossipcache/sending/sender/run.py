@@ -55,7 +55,6 @@ class SendRun:
     install: bool
 
     def __post_init__(self) -> None:
-
         self._hosts: list[Host] = []
         self._first_listing: Listing | None = None
         dry_run = self.compare_options.dry_run
