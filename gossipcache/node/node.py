@@ -206,7 +206,6 @@ class Node:
     resolve = _delegate(lambda services: services.resolver.resolve_for_later_read)
     open_reader = _delegate(lambda services: services.readers.open_reader)
     list_tasks = _delegate(lambda services: services.maintenance.list_tasks)
-    verify = _delegate(lambda services: services.maintenance.verify)
     gc = _delegate(lambda services: services.sweeper.sweep_and_collect_garbage)
 
     async def import_file(

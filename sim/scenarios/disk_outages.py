@@ -105,7 +105,9 @@ async def _verify_in_outage(ctx: ScenarioContext, outage: DiskOutage) -> float:
     """Run `verify` on the holder during `outage`. Return when the outage began."""
     started_at = await ctx.faults.inject(outage)
     with suppress(GossipcacheError, OSError):  # It may fail, but it may not condemn.
-        result = await ctx.cluster.run_on_node(HOLDER, lambda node: node.verify(None))
+        result = await ctx.cluster.run_on_node(
+            HOLDER, lambda node: node.services.maintenance.verify(None)
+        )
         for entry in result.rotten:
             ctx.cluster.report_violation(f"`verify` calls the intact {entry.name!r} corrupt")
     return started_at

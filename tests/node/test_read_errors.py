@@ -48,7 +48,7 @@ def clear_bad_sectors(world: SimCluster, machine: str) -> None:
 
 
 async def verify(world: SimCluster, machine: str) -> VerifyResult:
-    return await world.run_on_node(machine, lambda node: node.verify(None))
+    return await world.run_on_node(machine, lambda node: node.services.maintenance.verify(None))
 
 
 @pytest.mark.parametrize("machine", ["n0", "n1"], ids=["importer", "reader"])

@@ -63,7 +63,6 @@ class SwarmNode:
             self.node_id,
             env,
             self.store,
-            self.store.catalog,
             self.metrics,
             self.downloader.live_pieces,
             self.limits,

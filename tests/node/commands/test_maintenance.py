@@ -114,12 +114,16 @@ def test_verify_repairs_corrupt_piece() -> None:
         await world.import_content("n0", "report", SIZE)
         await world.export("n1", "report")
         flip_bit(world, "n1", "report", PIECE_BYTES + 5)
-        found = await world.run_on_node("n1", lambda node: node.verify(query("report")))
+        found = await world.run_on_node(
+            "n1", lambda node: node.services.maintenance.verify(query("report"))
+        )
         assert [(one.name, one.bad, one.repaired) for one in found.rotten] == [
             ("report", (1,), True)
         ]
         assert list_complete(world, "n1") == ["report"]
-        assert (await world.run_on_node("n1", lambda node: node.verify(None))).rotten == ()
+        assert (
+            await world.run_on_node("n1", lambda node: node.services.maintenance.verify(None))
+        ).rotten == ()
 
     run_in_cluster(test)
 
@@ -129,7 +133,7 @@ def test_verify_reports_each_tag_separately() -> None:
         for piece, tag in enumerate(("v1", "v2")):
             await world.import_content("n0", "report", SIZE, tag=tag)
             flip_bit(world, "n0", "report", piece * PIECE_BYTES + 5, tag)
-        found = await world.run_on_node("n0", lambda node: node.verify(None))
+        found = await world.run_on_node("n0", lambda node: node.services.maintenance.verify(None))
         assert [(one.name, one.tag, one.bad, one.repaired) for one in found.rotten] == [
             ("report", "v1", (0,), False),
             ("report", "v2", (1,), False),
@@ -149,7 +153,7 @@ def test_verify_repairs_when_corruption_cannot_be_recorded() -> None:
         for cid in ("a", "b"):
             flip_bit(world, "n1", cid, PIECE_BYTES + 5)
         disk.fail_next("write", errno.ENOSPC, count=2)  # The journal has a reserve.
-        found = await world.run_on_node("n1", lambda node: node.verify(None))
+        found = await world.run_on_node("n1", lambda node: node.services.maintenance.verify(None))
         assert (found.checked, found.unchecked) == (2, ())
         assert {one.name: one.bad for one in found.rotten if one.repaired} == {"a": (1,), "b": (1,)}
 
@@ -165,7 +169,9 @@ def test_verify_continues_when_one_task_cannot_be_checked() -> None:
         with patch.object(
             store.verifier, "verify", side_effect=[OSError(errno.ENOSPC, "full"), ()]
         ):
-            found = await world.run_on_node("n0", lambda node: node.verify(None))
+            found = await world.run_on_node(
+                "n0", lambda node: node.services.maintenance.verify(None)
+            )
         assert [(one.name, one.code) for one in found.unchecked] == [("a", "no_space")]
         assert found.checked == 1
 
@@ -184,7 +190,9 @@ def test_repair_succeeds_on_retry_after_write_error() -> None:
         assert node.services.store.verifier.verify(stored.blob_id) == (1,)
         disk.fail_next("write", errno.EIO, count=1000)
         for is_repaired in (False, True):
-            (task,) = (await world.run_on_node("n1", lambda node: node.verify(None))).rotten
+            (task,) = (
+                await world.run_on_node("n1", lambda node: node.services.maintenance.verify(None))
+            ).rotten
             assert task.repaired == node.list_tasks()[0].complete == is_repaired
             disk.medium.defects.clear()
 
@@ -255,7 +263,7 @@ def test_verify_checks_only_given_name() -> None:
         for cid in ("intact", "corrupt"):
             await world.import_content("n0", cid, SIZE)
         flip_bit(world, "n0", "corrupt", 0)
-        result = await world.node("n0").verify(query("intact"))
+        result = await world.node("n0").services.maintenance.verify(query("intact"))
         assert (result.checked, result.rotten) == (1, ())
 
     run_in_cluster(test, nodes=1)

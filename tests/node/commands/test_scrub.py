@@ -53,7 +53,9 @@ def test_background_scrub_repairs_corruption(
             disk.fail_next("read")
         await trio.sleep(150.0)
         assert node.metrics.value("pieces_corrupt") == bad
-        assert (await world.run_on_node("n1", lambda node: node.verify(None))).rotten == ()
+        assert (
+            await world.run_on_node("n1", lambda node: node.services.maintenance.verify(None))
+        ).rotten == ()
 
     run_in_cluster(test, store=StoreConfig(gc_interval_s=10.0))
 
@@ -64,7 +66,7 @@ def test_verify_ignores_missing_pieces_of_partial_download() -> None:
         await world.import_content("n0", "report", 8 * SIZE)
         with pytest.raises(TimedOut):
             await world.export("n1", "report", timeout_s=2.0)
-        found = await world.run_on_node("n1", lambda node: node.verify(None))
+        found = await world.run_on_node("n1", lambda node: node.services.maintenance.verify(None))
         assert (found.checked, found.rotten) == (1, ())
         (task,) = world.node("n1").list_tasks()
         assert 0 < task.pieces_present < task.pieces
@@ -79,7 +81,7 @@ def test_verify_reports_unrepairable_task_and_continues() -> None:
         for cid in ("report", "table"):
             await world.import_content("n0", cid, SIZE)
         flip_bit(world, "n0", "report", 5)
-        found = await world.run_on_node("n0", lambda node: node.verify(None))
+        found = await world.run_on_node("n0", lambda node: node.services.maintenance.verify(None))
         assert (found.checked, [bad.repaired for bad in found.rotten]) == (2, [False])
 
     run_in_cluster(test)
@@ -92,7 +94,9 @@ def test_verify_reports_task_as_lost_when_all_copies_are_corrupt() -> None:
         flip_bit(world, "n0", "report", 5)
         for _ in range(2):
             started = trio.current_time()
-            (task,) = (await world.run_on_node("n0", lambda node: node.verify(None))).rotten
+            (task,) = (
+                await world.run_on_node("n0", lambda node: node.services.maintenance.verify(None))
+            ).rotten
             assert (task.bad, task.repaired, task.lost) == ((0,), False, True)
             assert "'report'" in task.cause
             assert trio.current_time() - started < 10.0
