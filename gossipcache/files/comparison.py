@@ -317,13 +317,19 @@ class OutputComparison:
             return None
         return found.mode & 0o700 if directory.is_owned_by_user() else None
 
+    def stat_if_permitted(self, parts: PathParts) -> FileStat | None:
+        """Call `stat_current`, but count an entry that we may not look at as missing."""
+        # The umask may have closed a directory that we have just written.
+        with suppress(PermissionError):
+            return self.stat_current(parts)
+        return None
+
     def stat_current(self, parts: PathParts) -> FileStat | None:
-        """Return the metadata of whatever is now at `parts`, or None if it is out of reach.
+        """Return the metadata of whatever is now at `parts`, or None if nothing is there.
 
         A symlink is followed only if it was kept in place of a file.
         """
-        # The umask may have closed a directory that we have just written.
-        with suppress(FileNotFoundError, NotADirectoryError, PermissionError, Conflict, UsageError):
+        with suppress(FileNotFoundError, NotADirectoryError, Conflict, UsageError):
             if parts in self._link_targets and parts in self._unchanged:
                 return resolve_and_stat(self._disk, self._dirs.locate(parts))[1]
             return self._dirs.stat(parts)

@@ -110,7 +110,9 @@ class DirHandleCache:
             raise _make_moved_error(path) from error
         except OSError as error:
             if error.errno == errno.ESTALE:  # FUSE and NFS say so of a directory that was removed.
-                raise _make_moved_error(path) from error
+                raise DirectoryMoved(
+                    f"cannot write to {path}: {error.strerror}; it was removed or unmounted"
+                ) from error
             if error.errno == errno.ENAMETOOLONG:  # That is no obstacle to a handle.
                 return
             raise

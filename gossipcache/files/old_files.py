@@ -22,7 +22,7 @@ class OldFiles:
         self._output = output
         self._stats: dict[PathParts, FileStat] = {}
         for parts in paths:
-            stat = output.comparison.stat_current(parts)
+            stat = output.comparison.stat_if_permitted(parts)
             if stat is not None and stat.kind != "directory":
                 self._stats[parts] = stat
 

@@ -79,5 +79,5 @@ def test_stale_handle_counts_as_moved(tmp_path: Path, monkeypatch: pytest.Monkey
 
     with closing(StagedOutput(OsDisk(), tmp_path, OutputOptions(), token="t")) as out:
         monkeypatch.setattr(out.dirs.open(()), "stat", fail)
-        with pytest.raises(DirectoryMoved):
+        with pytest.raises(DirectoryMoved, match=os.strerror(errno.ESTALE)):
             out.check_not_moved()

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from gossipcache import send
 from gossipcache.errors import Conflict, GossipcacheError, IntegrityError, NoSpace
 from gossipcache.files import known_files
+from gossipcache.files.dir_handles import DirHandleCache
 from gossipcache.files.staging import StagedEntries
 from gossipcache.files.stat_cache import CLOCK_TICK_NS
 from gossipcache.protocol.listing import FileEntry, build_listing, encode_listing
@@ -232,6 +233,20 @@ def test_output_updates_known_file_and_stats_each_other_once(
     assert (done.added, done.updated, done.deleted) == (0, 1, 0)
     assert (model / "00").read_bytes() == DATA
     assert [call.args[0] for call in stat.call_args_list].count("01") == 1
+
+
+def test_output_blames_no_other_program_when_it_may_not_stat_a_kept_file(
+    old_model: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (old_model / "file").write_bytes(DATA)
+    with open_output(old_model) as output:
+        kept = tuple(output.take_inventory().digests)
+        output.apply_plan(replace(NEEDS_FILE, kept=kept, needed=()))
+        denial = PermissionError(errno.EACCES, "Permission denied")
+        monkeypatch.setattr(DirHandleCache, "stat", Mock(side_effect=denial))
+        with pytest.raises(PermissionError):
+            output.commit()
+    assert (old_model / "extra").exists()
 
 
 def test_output_fails_when_known_file_is_replaced_meanwhile(known_tree: tuple[Path, bytes]) -> None:
