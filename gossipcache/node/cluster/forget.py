@@ -109,7 +109,8 @@ class ForgetService:
         )
 
     async def broadcast(self, nodes: Collection[NodeId], *, replays: bool = False) -> None:
-        members = [self.members.node_id, *self.members.list_other_alive()]
+        # A suspect may only be slow, and gossip does not carry this request.
+        members = [member.node_id for member in self.membership.members() if member.is_live]
         request = ForgetRequest(nodes=tuple(nodes), replays=replays)
         timeout_s = REPLAY_TIMEOUT_S if replays else RPC_TIMEOUT_S
         await self.members.request_all(members, request, ForgetResponse, timeout_s)

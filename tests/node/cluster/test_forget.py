@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import shlex
 from dataclasses import replace
+from functools import partial
 
 import pytest
 import trio
 
 from gossipcache.errors import Conflict, NodeUnreachable, NotPermitted, QuorumLost
 from gossipcache.node.members import REJOIN_PERIOD_S
+from gossipcache.protocol.codec import Message
 from gossipcache.protocol.messages.records import ForgetRequest, ForgetResponse
-from tests.node.harness import SimCluster, run_in_cluster
+from sim.faults.injection.injector import FaultInjector
+from sim.faults.process import Pause
+from tests.node.harness import SimCluster, intercept_requests, run_in_cluster
 from tests.node.helpers import list_complete
 
 SIZE = 3000
@@ -226,3 +230,27 @@ def test_forget_request_is_refused_when_peer_names_another_node() -> None:
             )
 
     run_in_cluster(test, nodes=1, peers=1)
+
+
+@pytest.mark.slow
+def test_node_that_leaves_tells_a_suspect_but_not_a_dead_member() -> None:
+    async def test(world: SimCluster) -> None:
+        services = world.node("n3").services
+        told = []
+
+        async def record_target(target: str, _request: Message, _send: object) -> ForgetResponse:
+            told.append(target)
+            return ForgetResponse()
+
+        def has_state(name: str, state: str) -> bool:
+            members = services.membership.members()
+            return any(member.name == name and member.state == state for member in members)
+
+        for name, state in (("n1", "dead"), ("n2", "suspect")):
+            await FaultInjector(world).inject(Pause(node=name, for_s=120.0))
+            await world.wait_for(f"{name} is {state}", partial(has_state, name, state), 60.0)
+        with intercept_requests(world, "n3", ForgetRequest, record_target):
+            await services.forgetter.broadcast([services.members.node_id])
+        assert sorted(told) == ["n0", "n2", "n3"]
+
+    run_in_cluster(test, nodes=4)
