@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
 import subprocess
 import sys
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -15,9 +17,10 @@ import pytest
 
 from bench.directory_data import verify_copy
 from bench.measure import MIB
-from bench.netns import NamespacesUnavailable
+from bench.netns import Machine, NamespacesUnavailable
 from bench.ssh_hosts import create_ssh_network, hide_installation, rename_machines
 from docs.record import record
+from tests.e2e.cluster import wait_until
 from tests.e2e.test_bare_hosts import provide_cron, run_in_login_shell
 from tests.transcripts import (
     COMMAND_TIMEOUT_S,
@@ -97,6 +100,11 @@ def test_simulation_prints_documented_output() -> None:
     assert "  fault    kill: 1 injected, 1 took effect" in output
 
 
+def has_two_copies(machine: Machine) -> bool:
+    holders = json.loads(run_in_login_shell(machine, "gossipcache stat model --json"))["holders"]
+    return [holder["complete"] for holder in holders] == [True, True]
+
+
 @pytest.mark.slow
 def test_examples_work_in_order_on_machines_that_have_only_sshd(tmp_path: Path) -> None:
     with ExitStack() as stack:
@@ -115,6 +123,8 @@ def test_examples_work_in_order_on_machines_that_have_only_sshd(tmp_path: Path) 
         create_model(sender.directory / "model")
 
         for step in (*CACHE, *SEND):
+            if step.command.startswith("gossipcache stat"):
+                wait_until(partial(has_two_copies, machines[step.machine]), "the copy is synced")
             output = run_in_login_shell(
                 machines[step.machine], f"exec 2>&1; {step.command}"
             ).splitlines()
