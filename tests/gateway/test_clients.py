@@ -13,6 +13,7 @@ import socket
 import struct
 import subprocess
 import sys
+import time
 import zipfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -465,6 +466,7 @@ def test_aws_sync_updates_file_of_the_same_size_with_exact_timestamps(
     one, two = signed_gateways
     sync = "aws", "--endpoint-url", s3_endpoint(two), "s3", "sync", "--exact-timestamps"
     for content in (b"old", b"new"):
+        time.sleep(1)  # `LastModified` has whole seconds, and must differ between the versions.
         one.node.import_bytes(content, "weights/shard", replace=True)
         run(*sync, "s3://weights", tmp_path)
         assert (tmp_path / "shard").read_bytes() == content
