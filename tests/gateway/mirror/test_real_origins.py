@@ -45,6 +45,7 @@ pytestmark = [pytest.mark.external, pytest.mark.clients]
 NODES = 5
 MAX_OVERHEAD_BYTES = 200_000
 """For the headers of all requests."""
+BAD_RESPONSE_S = 2
 SLOW_RESPONSE_S = 27.0
 """Just below the mirror's read timeout."""
 
@@ -245,7 +246,7 @@ def inject_fault(origin: FakeOrigin, fault: str, patch: pytest.MonkeyPatch) -> N
         response = route(request)
         if request.method != "GET" or len(response.body) < 2**20:
             return response
-        time.sleep(SLOW_RESPONSE_S if fault == "slow" else 2)
+        time.sleep(SLOW_RESPONSE_S if fault == "slow" else BAD_RESPONSE_S)
         if fault == "corrupt":
             response.body = bytes(len(response.body))
         if fault == "refusing":
@@ -301,12 +302,16 @@ def test_containerd_pulls_twelve_layers_or_fails_when_registry_misbehaves(
 
         def pull(gateway: GatewayClient) -> None:
             name = f"{gateway.address}/{registry.host.replace(':', '_')}/team/app:v1"
-            run(*ctr, "pull", "--snapshotter", "native", "--plain-http", name)
+            # Within a namespace, containerd resumes from the corrupt bytes of a failed pull.
+            namespace = gateway.node.home.name
+            options = "--snapshotter", "native", "--plain-http"
+            run(*ctr, "pull", *options, name, CONTAINERD_NAMESPACE=namespace)
 
         with pytest.MonkeyPatch.context() as patch:
             inject_fault(registry, fault, patch)
             with nullcontext() if succeeds else pytest.raises(AssertionError):
                 pull(one)
+        time.sleep(2 * BAD_RESPONSE_S)  # A fetch outlives its client, and the next would join it.
         pull(two)
 
 
