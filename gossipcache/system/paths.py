@@ -8,20 +8,29 @@ from __future__ import annotations
 
 import os
 import stat
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path, PurePath
 
 from gossipcache.errors import ABSENT_ERRNOS
 
 
-def find_status(
-    path: PurePath | str | bytes, *, follow_symlinks: bool = True
-) -> os.stat_result | None:
+@contextmanager
+def suppress_absent() -> Iterator[None]:
+    """Suppress only the errors which say that a path leads nowhere."""
     try:
-        return os.stat(path, follow_symlinks=follow_symlinks)
+        yield
     except OSError as error:
         if error.errno not in ABSENT_ERRNOS:
             raise
-        return None
+
+
+def find_status(
+    path: PurePath | str | bytes, *, follow_symlinks: bool = True
+) -> os.stat_result | None:
+    with suppress_absent():
+        return os.stat(path, follow_symlinks=follow_symlinks)
+    return None
 
 
 def is_present(path: PurePath | str | bytes, *, follow_symlinks: bool = True) -> bool:

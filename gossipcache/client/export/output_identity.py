@@ -10,13 +10,12 @@ import os
 from contextlib import suppress
 from pathlib import PurePath
 
-from gossipcache.errors import ABSENT_ERRNOS
 from gossipcache.files.dir_handles import DirectoryMoved
 from gossipcache.files.reserved_names import is_reserved_name
 from gossipcache.files.stat_cache import is_replaced
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.filesystem import FileStat
-from gossipcache.system.paths import is_dir
+from gossipcache.system.paths import is_dir, suppress_absent
 
 
 class OutputReplaced(DirectoryMoved):
@@ -45,14 +44,12 @@ class OutputIdentity:
     def record(self) -> None:
         """Take whatever is at the path now for the output."""
         self.close()
-        try:
+        with suppress_absent():
             # While a directory is open, its inode number is neither reused nor changed.
             self._directory_fd = os.open(self._path, os.O_PATH | os.O_DIRECTORY)
-        except OSError as error:
-            if error.errno not in ABSENT_ERRNOS:
-                raise
-            # An open file would keep the space that `remove_first` has to free.
-            self._file_stat = OsDisk().stat(self._path)
+            return
+        # An open file would keep the space that `remove_first` has to free.
+        self._file_stat = OsDisk().stat(self._path)
 
     def check(self) -> None:
         """Raise `OutputReplaced` unless the path is missing, empty, or the recorded output."""
