@@ -52,6 +52,7 @@ from gossipcache.client.sources import (
     IDLE_POLL_INTERVAL_MS,
     ImportSource,
     check_stdin_not_at_eof,
+    check_unique_names,
     choose_name,
 )
 from gossipcache.errors import (
@@ -408,20 +409,13 @@ def _build_import_requests(
 ) -> list[ImportRequest]:
     """Return a request for each path. Raises `UsageError` if a name is invalid or not unique."""
     requests: list[ImportRequest] = []
-    path_by_name: dict[str, str] = {}
     for path in paths:
         source = None if path == "-" else PurePath(absolute_path(path))
         name = choose_name(source, template.cid, by_digest=by_digest)
         requests.append(replace(template, path=source, cid=name))
-        if name is None:
-            continue
-        encode_task_name(name, template.tag)
-        if name in path_by_name:
-            raise UsageError(
-                f"cannot import {path_by_name[name]} and {path}: both would be named {name!r}",
-                "import them separately, and choose their names with -i NAME",
-            )
-        path_by_name[name] = path
+        if name is not None:
+            encode_task_name(name, template.tag)
+    check_unique_names(requests, "import them separately, and choose their names with -i NAME")
     return requests
 
 

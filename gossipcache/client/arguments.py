@@ -10,7 +10,7 @@ from pathlib import PurePath
 from typing import IO, TYPE_CHECKING, Any, Union
 
 from gossipcache.client.export.command import build_export_request
-from gossipcache.client.sources import choose_name
+from gossipcache.client.sources import check_unique_names, choose_name
 from gossipcache.errors import UsageError, WrongType
 from gossipcache.home.directory import absolute_path
 from gossipcache.requests import ExportRequest, ImportRequest, TaskQuery
@@ -193,13 +193,9 @@ def to_import_requests(
             path = to_absolute_path(file)
             name = choose_name(path, None, by_digest=by_digest)
             imports.append(ImportRequest(path, name, **options))
-    paths_by_name = {item.cid: item.path for item in imports}
-    for item in imports:
-        if item.replace and item.cid and paths_by_name[item.cid] != item.path:
-            raise UsageError(
-                f"cannot import {item.path}: another of the files is also named {item.cid!r}",
-                "pass (path, name) pairs",
-            )
+    if options["replace"]:
+        distinct_imports = dict.fromkeys(imports)  # A file may be listed twice.
+        check_unique_names(distinct_imports, "pass (path, name) pairs whose names differ")
     return imports
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import select
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import PurePath
 from typing import BinaryIO, NamedTuple
@@ -110,6 +110,19 @@ def choose_name(path: PurePath | None, cid: str | None, *, by_digest: bool) -> s
             f"cannot import {path or 'a stream'}: it has no name", "pass `name` or `by_digest=True`"
         )
     return path.name
+
+
+def check_unique_names(requests: Iterable[ImportRequest], hint: str) -> None:
+    """Raise `UsageError` with `hint` if two of the imports have the same name."""
+    paths_by_name: dict[str | None, PurePath | None] = {}
+    for request in requests:
+        if request.cid and request.cid in paths_by_name:
+            raise UsageError(
+                f"cannot import {paths_by_name[request.cid]} and {request.path}:"
+                f" both would be named {request.cid!r}",
+                hint,
+            )
+        paths_by_name[request.cid] = request.path
 
 
 def check_stdin_not_at_eof() -> None:

@@ -536,11 +536,19 @@ def test_invalid_name_does_not_fail_rest_of_batch(cache: Cache, tmp_path: Path) 
     assert list_error_types(cache.export_files, outputs) == [None, UsageError]
 
 
-@pytest.mark.parametrize("files", ["none", {__file__: "name"}, ["a/file", "b/file"]])
+@pytest.mark.parametrize(
+    "files", ["none", {__file__: "name"}, ["a/file", "b/file"], [("a", "name"), ("b", "name")]]
+)
 def test_import_files_refuses_batch_that_it_would_misread(cache: Cache, files: Any) -> None:
     with pytest.raises(UsageError):
         cache.import_files(files, replace=True)
     assert cache.list() == ()
+
+
+def test_import_files_accepts_file_that_is_listed_twice(cache: Cache, tmp_path: Path) -> None:
+    (tmp_path / "a").write_text("content")
+    results = cache.import_files([tmp_path / "a", tmp_path / "a"], replace=True)
+    assert [result.name for result in results] == ["a", "a"]
 
 
 def test_batches_apply_their_options_to_every_file(cache: Cache, tmp_path: Path) -> None:
