@@ -85,7 +85,8 @@ def test_unconditional_commands_work_with_one_warning(tmp_path: Path) -> None:
     with create_cluster(tmp_path / "nodes") as cluster:
         lost, survivor = cluster.start(2)
         wait_until(lambda: len(lost.ring("model")["schedulers"]) == 2, "both keep records")
-        for name in ("model", "step-1", "step-2"):
+        # Enough steps for their deletions to overlap, which must not change the warnings.
+        for name in ("model", *(f"step-0{number}" for number in range(20))):
             lost.import_file(old, name, copies=2)
         lost.kill()
         warning = NO_QUORUM_WARNING.replace(OFFLINE_CAUSE, f"{lost.name} is offline")
