@@ -13,8 +13,9 @@ from gossipcache.home.host import is_on_network_file_system
 from gossipcache.home.private_files import get_user_temp_path, require_owned_by_user
 from gossipcache.system.paths import is_present
 
-ROOT_CACHE_PATH = "/var/cache/gossipcache-root"
-"""Stands in for root's cache directory if that is read-only, or another user's."""
+ROOT_CACHE_PATH = "~root/.cache/gossipcache"
+FALLBACK_ROOT_CACHE_PATH = "/var/cache/gossipcache-root"
+"""Stands in for root's cache directory if that is read-only."""
 
 
 def resolve_home(path: str | None) -> Home:
@@ -123,7 +124,8 @@ def list_checkout_roots(home: Home) -> list[Path]:
     if home.is_visited_by_root():
         # The owner could not replace our files there, and could redirect our writes with symlinks.
         # Each home gets its own directory, because checkouts are pruned according to its store.
-        return [Path(f"{_find_root_cache()}/homes{os.path.realpath(home.path)}")]
+        caches = _find_root_cache(), FALLBACK_ROOT_CACHE_PATH
+        return [Path(f"{cache}/homes{os.path.realpath(home.path)}") for cache in caches]
     # Hosts must not share checkouts, because each node prunes them according to its own store.
     # A symlink leads to another disk, which the user has chosen for its space.
     if home.is_default and not home.is_per_host and not os.path.islink(home.path):
@@ -136,9 +138,10 @@ def _find_root_cache() -> str:
     with suppress(RuntimeError):
         directory = _get_user_cache()
         is_own = os.lstat(find_existing_ancestor(os.path.abspath(directory))).st_uid == 0
-        if is_own and can_create_directory(directory):  # `sudo -E` keeps the user's `$HOME`.
+        if is_own:
             return directory
-    return ROOT_CACHE_PATH
+    # `sudo -E` keeps the user's `$HOME`, and must find the records of a plain `sudo`.
+    return os.path.expanduser(ROOT_CACHE_PATH)
 
 
 def _get_user_cache() -> str:

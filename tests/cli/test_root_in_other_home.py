@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shlex
+import shutil
 import stat
 import subprocess
 import tempfile
@@ -39,7 +40,8 @@ def root_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.chdir(directory)
     monkeypatch.setenv("HOME", str(directory))
     monkeypatch.delenv("XDG_CACHE_HOME", raising=False)
-    monkeypatch.setattr(default_home, "ROOT_CACHE_PATH", str(tmp_path / "var-cache"))
+    monkeypatch.setattr(default_home, "ROOT_CACHE_PATH", str(directory / ".cache/gossipcache"))
+    monkeypatch.setattr(default_home, "FALLBACK_ROOT_CACHE_PATH", str(tmp_path / "var-cache"))
     return directory
 
 
@@ -49,11 +51,15 @@ def give_away(directory: Path) -> None:
 
 @pytest.mark.parametrize("keeps_environment", [False, True], ids=["sudo", "sudo -E"])
 def test_root_adds_nothing_to_home_when_node_is_running(
-    run: RunCli, daemon: EmbeddedDaemon, root_directory: Path, keeps_environment: bool
+    run: RunCli,
+    daemon: EmbeddedDaemon,
+    root_directory: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    keeps_environment: bool,
 ) -> None:
     give_away(daemon.home.path)
     if keeps_environment:
-        give_away(root_directory)
+        monkeypatch.setenv("HOME", str(daemon.home.path))
     before = set(daemon.home.path.iterdir())
     assert run("import", "model").code == 0
     assert run("export", "model", "output", "--delete").code == 0
@@ -62,7 +68,7 @@ def test_root_adds_nothing_to_home_when_node_is_running(
     assert run("delete", "model").code == run("gc").code == 0
     assert not checkout.exists()
     assert set(daemon.home.path.iterdir()) == before
-    assert (root_directory / ".cache").exists() != keeps_environment
+    assert checkout.is_relative_to(root_directory)
 
 
 def test_root_gets_checkout_when_its_cache_directory_cannot_be_created(
@@ -94,6 +100,33 @@ def test_root_spares_files_that_owner_has_recorded_as_foreign(
     give_away(daemon.home.path)
     assert run("export", "model", "project", "--delete").code == UsageError.exit_code
     assert notes.exists()
+
+
+def test_root_spares_files_that_it_has_recorded_in_another_environment(
+    run: RunCli, daemon: EmbeddedDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    notes = Path("project/notes")
+    notes.parent.mkdir()
+    notes.touch()
+    give_away(daemon.home.path)
+    assert run("import", "model").code == run("export", "model", "project").code == 0
+    monkeypatch.setenv("HOME", str(daemon.home.path))
+    assert run("export", "model", "project", "--delete").code == UsageError.exit_code
+    assert notes.exists()
+
+
+@pytest.mark.parametrize(("exporter", "is_deleted"), [(0, False), (OWNER, True)])
+def test_delete_without_record_removes_only_files_of_whoever_has_written_the_content(
+    run: RunCli, daemon: EmbeddedDaemon, exporter: int, is_deleted: bool
+) -> None:
+    """The owner cannot read the record of an export that root has made."""
+    project = Path(shutil.copytree("model", "project"))
+    (project / "notes").touch()
+    give_away(project)
+    os.chown(project / "weights", exporter, exporter)
+    assert run("import", "model").code == 0
+    run("export", "model", "project", "--delete")
+    assert (project / "notes").exists() != is_deleted
 
 
 def test_root_is_not_misled_by_symlinks_in_home(run: RunCli, home: Home, tmp_path: Path) -> None:
