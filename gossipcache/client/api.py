@@ -147,7 +147,7 @@ class ControlClient:
             raise Interrupted(f"cannot {action}: the request was cancelled")
         self.deadline.check(action)
         delay_s = min(self.deadline.elapsed_s / 20, self.deadline.remaining_s, MAX_RETRY_DELAY_S)
-        time.sleep(max(delay_s, MIN_RETRY_DELAY_S))
+        self.deadline.sleep(max(delay_s, MIN_RETRY_DELAY_S), action)
 
     def abort(self) -> None:
         """Cancel the calls that are running in other threads.

@@ -51,6 +51,13 @@ class Deadline:
             message = f"cannot {action}: timed out after {self._timeout_s:g} s"
             raise TimedOut(message, LONGER_TIMEOUT_HINT)
 
+    def sleep(self, duration_s: float, action: str) -> None:
+        """Wait for somebody else. During a pause, raise `TimedOut` once that has spent the rest."""
+        time.sleep(duration_s)
+        self.paused_s -= duration_s
+        if self.paused_s <= 0:
+            raise TimedOut(f"cannot {action}: no time is left", LONGER_TIMEOUT_HINT)
+
     def delegate(self, action: str) -> float | None:
         """Return the `timeout_s` for another process that is to perform `action`, or raise."""
         # Its errors quote the value, so we count in whole tenths of a second.
@@ -60,7 +67,7 @@ class Deadline:
 
     @contextmanager
     def pause(self) -> Iterator[None]:
-        """Do not count the time that the block takes. Only a node that hangs spends the rest."""
+        """Do not count the time of the block. Only `sleep` and a hung node spend the rest."""
         timeout_s, elapsed_s = self._timeout_s, self.elapsed_s
         self._timeout_s, self.paused_s = math.inf, timeout_s - elapsed_s
         try:

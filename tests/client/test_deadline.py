@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -126,6 +128,19 @@ def test_get_or_create_does_not_wait_for_copies_beyond_timeout(
     monkeypatch.setattr(Publisher, "complete_copies", wait_for_ever)
     checkout = cache.get_or_create("x", lambda path: path.write_text("x"), copies=2, timeout_s=2.0)
     assert checkout == cache.get("x")
+
+
+@pytest.mark.slow
+def test_once_expires_after_publishing_when_another_export_holds_its_output(
+    daemon: EmbeddedDaemon, cache: Cache, tmp_path: Path
+) -> None:
+    rival = build_export_request(TaskQuery("other"), str(tmp_path / "out"))
+    command = [sys.executable, "-m", "gossipcache", "--home", str(daemon.home.path), "once"]
+    command += ["-i", "x", "-O", str(rival.path), "--timeout", "3s", "--", "touch", "{}"]
+    with take_turn(api.ControlClient(daemon.home), rival, None):
+        result = subprocess.run(command, capture_output=True, check=False, timeout=LIMIT_S)
+    assert result.returncode == TimedOut.exit_code
+    assert cache.exists("x")
 
 
 @pytest.mark.slow
