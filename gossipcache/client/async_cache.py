@@ -61,6 +61,8 @@ CALL_DESCRIPTORS, CREATE_DESCRIPTORS, FILE_CALL_DESCRIPTORS = 1, 3, 12
 Each kind of call may reserve half of the process's limit. A call on files rarely needs its whole
 share, which leaves room for the connection slots and for the program.
 """
+MAX_PROMPT_CONNECTIONS = 160
+"""So many connection slots are renewed without a stall. A system-wide node accepts more of them."""
 STALL_S = 0.5
 """A queue has stalled if no slot has come back for so long."""
 MAX_STALLS = 60
@@ -97,8 +99,8 @@ def _make_async(
 class _SlotQueue:
     """Hands out slots in order.
 
-    If it `is_renewable` and stalls, it starts a new set of slots. The holders return theirs to the
-    old set, so the limit is back to normal once they have ended.
+    If it `is_renewable`, it starts a new set of slots when it stalls, or while few are in use. The
+    holders return theirs to the old set, so the limit is back to normal once they have ended.
     """
 
     def __init__(self, descriptors: int, *, is_renewable: bool) -> None:
@@ -108,6 +110,7 @@ class _SlotQueue:
         # Renewable sets are small, because all of them come on top of the slots for calls.
         count = self._limit / 32 if is_renewable else self._limit / 2 / descriptors
         self._count = min(math.ceil(count), MAX_CONCURRENT_CALLS)
+        self._prompt_descriptors = min(self._limit / 6, MAX_PROMPT_CONNECTIONS) * descriptors
         self._slots = Semaphore(self._count)
         self._head = Lock()
 
@@ -121,6 +124,8 @@ class _SlotQueue:
 
     async def _wait_for_free_slot(self) -> bool:
         """Return True once a slot is free, or False if it is time for new ones."""
+        if self.reserved_descriptors < self._prompt_descriptors:
+            return self._slots.value > 0
         for _ in range(MAX_STALLS):
             with move_on_after(STALL_S):
                 async with self._slots:

@@ -24,7 +24,8 @@ from gossipcache.home.directory import Home
 from gossipcache.testing import LocalNode, cluster
 
 DESCRIPTOR_LIMIT = 96
-CONNECTION_SLOT_COUNT = DESCRIPTOR_LIMIT // 32
+CONNECTION_SLOT_COUNT = 18
+"""A sixth of `DESCRIPTOR_LIMIT`, in whole sets of three."""
 LIMIT_S = 60.0
 
 Program = Callable[[AsyncCache], Awaitable[None]]
@@ -116,6 +117,26 @@ async def hold_files_open(cache: AsyncCache) -> None:
 
 def test_open_does_not_hang_when_more_files_are_held_than_slots(node: LocalNode) -> None:
     run_with_few_descriptors(hold_files_open, node, "trio")
+
+
+async def create_side_by_side(cache: AsyncCache) -> None:
+    async_cache.STALL_S = LIMIT_S  # Calls that end one after another never look like a stall.
+    started, all_started = list[Path](), anyio.Event()
+
+    async def create(path: Path) -> None:
+        started.append(path)
+        if len(started) == DESCRIPTOR_LIMIT // 6:
+            all_started.set()
+        await all_started.wait()
+        await create_file(path)
+
+    async with anyio.create_task_group() as callers:
+        for number in range(DESCRIPTOR_LIMIT // 6):
+            callers.start_soon(cache.get_or_create, f"shard/{number}", create)
+
+
+def test_get_or_create_waits_for_no_other_while_descriptors_are_plentiful(node: LocalNode) -> None:
+    run_with_few_descriptors(create_side_by_side, node, "asyncio")
 
 
 async def use_all_slots(cache: AsyncCache) -> None:
