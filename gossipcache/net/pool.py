@@ -79,7 +79,7 @@ T = TypeVar("T")
 
 MAX_INBOUND_CONNECTIONS_PER_NODE = 8
 """Limit on the RPC connections that we accept from one node."""
-MAX_CHANNELS_PER_NODE = 128
+MAX_CHANNELS_PER_NODE = 160
 REVERSE_DIAL_DELAY_S = 0.5
 """How long the direct dials run alone before we also request a reverse dial."""
 LOOPBACK_DIAL_DELAY_S = 0.2

@@ -12,6 +12,7 @@ from gossipcache.model.config import TransferConfig
 from gossipcache.model.results import Progress
 from gossipcache.net import pool
 from gossipcache.node.copies.replicator import STALL_TIMEOUT_S
+from gossipcache.node.node import Node
 from gossipcache.requests import LimitsChange, PushRequest
 from gossipcache.transfer.download.core import PARENT_QUEUE_TIMEOUT_S
 from gossipcache.transfer.upload import server
@@ -135,5 +136,29 @@ def test_reads_succeed_when_they_outnumber_the_channels_of_their_holder(
         async with trio.open_nursery() as nursery:
             for name in names:
                 nursery.start_soon(read_content, world, "n1", name)
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_open_files_leave_channels_for_another_download() -> None:
+    """Each file asks for two channels, and only one of them is needed."""
+
+    async def read_each(node: Node, names: list[str]) -> None:
+        async def keep_open(name: str, task_status: trio.TaskStatus[None]) -> None:
+            async with node.open_reader(query(name), prefetch=False) as reader:
+                await reader.read(0, 1)
+                task_status.started()
+                await trio.sleep(5)
+                await reader.read(reader.content_size - 1, 1)
+
+        async with trio.open_nursery() as nursery:
+            with trio.fail_after(4):
+                for name in names:
+                    await nursery.start(keep_open, name)
+
+    async def test(world: SimCluster) -> None:
+        names = await import_files(world, server.MAX_CHANNELS_PER_CHILD // 2 + 4, 1000 * KIB)
+        await world.run_on_node("n1", partial(read_each, names=names))
+        assert world.sum_metric("parents_dropped") == 0
 
     run_in_cluster(test, nodes=2)
