@@ -106,6 +106,20 @@ def test_offline_copy_is_reported_only_for_its_own_generation() -> None:
 
 
 @pytest.mark.slow
+def test_delete_without_waiting_reports_offline_copy_when_we_are_the_only_replica() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "report", SIZE)
+        await world.export("n1", "report")
+        await trio.sleep(5)
+        await world.kill("n1")
+        await trio.sleep(20)
+        deleted = await world.delete("n0", "report", no_wait=True)
+        assert [copy.name for copy in deleted.copies if not copy.dropped] == ["n1"]
+
+    run_in_cluster(test, nodes=1, peers=1)
+
+
+@pytest.mark.slow
 def test_delete_raises_not_found_for_unknown_task() -> None:
     async def test(world: SimCluster) -> None:
         with pytest.raises(EntryNotFound):
