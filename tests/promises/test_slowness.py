@@ -89,6 +89,20 @@ def test_slow_holder_is_given_up_when_it_falls_silent() -> None:
 
 
 @pytest.mark.slow
+def test_status_and_stat_end_truthfully_when_a_slow_holder_falls_silent() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n1", "file", FILE_BYTES)
+        await delay_uplink(world, "n1")
+        await FaultInjector(world).inject(Pause(node="n1", for_s=10 * LIMIT_S))
+        with trio.fail_after(3.0):  # `doctor` waits this long for its own node.
+            await world.run_on_node("n0", lambda node: node.services.status_poller.collect())
+        with pytest.raises(NodeUnreachable, match="n1"):
+            await world.stat("n0", "file", timeout_s=LIMIT_S)
+
+    run_in_cluster(test, nodes=2)
+
+
+@pytest.mark.slow
 def test_deadline_is_not_extended_when_a_laptop_is_slow() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n1", "file", FILE_BYTES)

@@ -33,6 +33,8 @@ MAX_POLLS_PER_INTERVAL = 128
 MAX_REPORT_AGE_S = 10.0
 RESPONSE_WAIT_S = 1.0
 """A slower response is used for the next overview."""
+MAX_RESPONSE_WAIT_S = 2.5
+"""The same for a member that is known to be slow. `status` and `doctor` wait only a few seconds."""
 
 
 @dataclass
@@ -62,7 +64,7 @@ class StatusPoller:
     _polls: dict[NodeId, _PollState] = field(default_factory=dict)
 
     async def collect(self, *, schedulers_only: bool = False) -> ClusterOverview:
-        """Return the cluster's health and the status of its members, within about a second."""
+        """Return the cluster's health and the status of its members, within a second or two."""
         problems = self.status.list_problems()
         polls = await self._poll_members(schedulers_only=schedulers_only)
         # Only schedulers are trusted to report the state of the records.
@@ -106,7 +108,8 @@ class StatusPoller:
             members = tuple(member for member in members if member.is_scheduler)
         polls = [(member, self._polls[member.node_id]) for member in members]
         self._start_polls([member for member in members if member.is_live])
-        with trio.move_on_after(self.transport.round_trips.extend(RESPONSE_WAIT_S, *self._polls)):
+        wait_s = self.transport.round_trips.extend(RESPONSE_WAIT_S, *self._polls)
+        with trio.move_on_after(min(wait_s, MAX_RESPONSE_WAIT_S)):
             for _, poll in polls:
                 if poll.done is not None and not poll.failure:
                     await poll.done.wait()
