@@ -215,7 +215,7 @@ class ServerConnection:
         self._stream: trio.abc.Stream = stream
         self.scheme = "http"
         if tls is not None:
-            # The handshake happens in the first `_receive`, so that call's timeout covers it.
+            # The handshake happens in the first read, so that read's timeout covers it.
             self._stream = trio.SSLStream(stream, tls, server_side=True, https_compatible=True)
             self.scheme = "https"
         self._is_unix_socket = is_unix_socket
