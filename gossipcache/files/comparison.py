@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable
 from contextlib import closing, suppress
+from dataclasses import dataclass
 from itertools import filterfalse
 from pathlib import PurePath
 from stat import S_ISVTX
@@ -37,6 +38,7 @@ class MetadataUpdate(NamedTuple):
     mtime_ns: int | None
 
 
+@dataclass(eq=False)
 class OutputComparison:
     """The fate of each path of an output.
 
@@ -46,21 +48,14 @@ class OutputComparison:
     `StagedEntries` reads `existing_dirs`, `reserved` and `replacing`, so they change only in place.
     """
 
-    def __init__(
-        self,
-        disk: Disk,
-        dirs: DirHandleCache,
-        staging_dirs: StagingDirs,
-        modes: OutputModes,
-        options: OutputOptions,
-        is_deletable: Callable[[PathParts], bool],
-    ) -> None:
-        self._disk = disk
-        self._dirs = dirs
-        self._staging_dirs = staging_dirs
-        self._modes = modes
-        self._options = options
-        self._is_deletable = is_deletable
+    disk: Disk
+    dirs: DirHandleCache
+    staging_dirs: StagingDirs
+    modes: OutputModes
+    options: OutputOptions
+    is_deletable: Callable[[PathParts], bool]
+
+    def __post_init__(self) -> None:
         self.existing_dirs: dict[PathParts, None] = {(): None}
         """Directories of the output that already exist at the destination."""
         self.reserved: dict[PathParts, None] = {}
@@ -106,7 +101,7 @@ class OutputComparison:
                 new.append(path)
             elif not needs_directory and found.kind in ("file", "link"):
                 existing[path] = found
-            elif self._is_deletable(path):
+            elif self.is_deletable(path):
                 new.append(path)
                 self.displacing.add(path)
             else:
@@ -114,15 +109,15 @@ class OutputComparison:
         if conflicts:
             raise self._make_type_conflict_error(conflicts)
         # Existing files may turn out to be kept, so they get a staging directory only on demand.
-        if not self._options.dry_run:
+        if not self.options.dry_run:
             for parent in dict.fromkeys(parts[:-1] for parts in new):
-                self._staging_dirs.create_early(parent)
+                self.staging_dirs.create_early(parent)
         self.reserved |= dict.fromkeys((*new, *existing))
         self.replacing |= existing
 
     def check_overwrite(self) -> None:
         """Raise `Conflict` if a file that was not kept is in the way, and may not be replaced."""
-        if self.replacing and not self._options.overwrite:
+        if self.replacing and not self.options.overwrite:
             raise Conflict(self._describe_existing(list(self.replacing)), FILE_EXISTS_HINT)
 
     def create_staging_dirs(
@@ -131,7 +126,7 @@ class OutputComparison:
         """Create those for the entries that were not kept; see `StagingDirs.create_early`."""
         written = filterfalse(is_skipped, self.reserved)
         for parent in dict.fromkeys(parts[:-1] for parts in written):
-            self._staging_dirs.create_early(parent)
+            self.staging_dirs.create_early(parent)
 
     def get_action(self, parts: PathParts) -> Literal["added", "updated"] | None:
         """Return what `commit` will do to a reserved path, or None if it is already right."""
@@ -141,7 +136,7 @@ class OutputComparison:
 
     def may_displace(self, parts: PathParts) -> bool:
         """Return whether an entry of another type is in the way, and may still be deleted."""
-        return parts in self.displacing and self._is_deletable(parts)
+        return parts in self.displacing and self.is_deletable(parts)
 
     def _find_top_entry(
         self, parts: PathParts, kind: EntryKind, classified: Container[PathParts]
@@ -157,7 +152,7 @@ class OutputComparison:
                 continue
             if path in self.reserved or path in classified:
                 return None
-            found = self._dirs.open(path[:-1]).stat(path[-1] or ".")
+            found = self.dirs.open(path[:-1]).stat(path[-1] or ".")
             is_directory = found is not None and found.kind == "directory"
             needs_directory = length < len(parts) or kind == "directory"
             if not (is_directory and needs_directory):
@@ -168,7 +163,7 @@ class OutputComparison:
     def stat_names(self, parent: PathParts, names: Iterable[str]) -> list[FileStat | None]:
         """Return the metadata of some entries of a directory, or nothing if we cannot tell."""
         with suppress(OSError):
-            return list(map(self._dirs.open(parent).stat, names))
+            return list(map(self.dirs.open(parent).stat, names))
         return []
 
     def is_exact(self, found: FileStat, entry: FileEntry) -> bool:
@@ -178,7 +173,7 @@ class OutputComparison:
             and found.size == entry.size
             and entry.mtime_ns in (None, found.mtime_ns)
             and is_mode_consistent(found.mode, entry)
-            and self._modes.is_trusted(found)
+            and self.modes.is_trusted(found)
         )
 
     def find_reusable(
@@ -196,33 +191,33 @@ class OutputComparison:
             with suppress(OSError):
                 self._follow_hub_link(parts)
         found = self._get_existing(parts)
-        if found.kind != "file" or found.size != size or not self._modes.is_trusted(found):
+        if found.kind != "file" or found.size != size or not self.modes.is_trusted(found):
             return None
         if self.plan_metadata(parts, attributes) is None:
             return found
         # Other names would share a change of metadata, and one of them may be in the store.
-        may_change = self._options.overwrite and found.links == 1 and not is_link
-        return found if may_change and self._modes.is_own_uid(found.owner) else None
+        may_change = self.options.overwrite and found.links == 1 and not is_link
+        return found if may_change and self.modes.is_own_uid(found.owner) else None
 
     def _follow_hub_link(self, parts: PathParts) -> None:
         """Note the target of a symlink, unless we or another user could change where it leads."""
-        link = self._dirs.locate(parts)
-        found = find_hub_file(self._disk, link)
+        link = self.dirs.locate(parts)
+        found = find_hub_file(self.disk, link)
         if found is None:
             return
-        visited, root = trace_symlink(self._disk, link), self._disk.resolve_path(self._dirs.path)
+        visited, root = trace_symlink(self.disk, link), self.disk.resolve_path(self.dirs.path)
         inner = [path.relative_to(root).parts for path in visited[1:] if root in path.parents]
         if visited[-1] != found[0] or any(map(self._may_change, inner)):
             return
-        if all(stat and self._modes.is_trusted(stat) for stat in map(self._disk.stat, visited)):
+        if all(stat and self.modes.is_trusted(stat) for stat in map(self.disk.stat, visited)):
             self._link_targets[parts] = found
 
     def _may_change(self, parts: PathParts) -> bool:
         """Return whether this update may yet replace, alter or delete an existing entry."""
         if parts in self.reserved or parts in self.kept_updates:
             return True
-        is_in_output = not self._options.has_named_roots or parts[:1] in self.existing_dirs
-        return self._options.delete and is_in_output
+        is_in_output = not self.options.has_named_roots or parts[:1] in self.existing_dirs
+        return self.options.delete and is_in_output
 
     def is_hub_link(self, parts: PathParts) -> bool:
         """Return whether a reusable file is a symlink, whose target may be outside the output."""
@@ -237,28 +232,28 @@ class OutputComparison:
         """Return the path at which a reusable file can be opened without following a symlink."""
         if parts in self._link_targets:
             return self._link_targets[parts][0]
-        return self._dirs.locate(parts)
+        return self.dirs.locate(parts)
 
     def plan_metadata(self, parts: PathParts, attributes: FileAttributes) -> MetadataUpdate | None:
         """Return the mode and mtime to give an existing file, or None if it has them."""
         found = self._get_existing(parts)
         mode = found.mode
         # Most files need no new mode, and then we need not open their directory.
-        if not is_mode_consistent(mode, attributes) and not self._modes.find_imposed_mode():
-            directory = self._dirs.open(parts[:-1])
-            mode = self._modes.choose_mode(parts, directory, attributes, self.replacing.get(parts))
-        is_link = self._options.may_have_links and found.links > 1 and not found.mode & 0o222
+        if not is_mode_consistent(mode, attributes) and not self.modes.find_imposed_mode():
+            directory = self.dirs.open(parts[:-1])
+            mode = self.modes.choose_mode(parts, directory, attributes, self.replacing.get(parts))
+        is_link = self.options.may_have_links and found.links > 1 and not found.mode & 0o222
         has_time = is_link or attributes.mtime_ns in (None, found.mtime_ns)
         if not has_time and abs(found.mtime_ns - (attributes.mtime_ns or 0)) < _FAT_TICK_NS:
-            has_time = bool(self._modes.find_imposed_mode())  # Such file systems also round times.
+            has_time = bool(self.modes.find_imposed_mode())  # Such file systems also round times.
         is_exact = found.mode == mode and has_time
         return None if is_exact else MetadataUpdate(mode, attributes.mtime_ns)
 
     def open_existing(self, parts: PathParts) -> DiskFile:
         """Open a reusable file for reading."""
         if parts in self._link_targets:
-            return self._disk.open(self.locate_existing(parts), "read")
-        return self._dirs.open_file(parts, "read")
+            return self.disk.open(self.locate_existing(parts), "read")
+        return self.dirs.open_file(parts, "read")
 
     def read_existing(self, parts: PathParts, read: Callable[[DiskFile], R]) -> R | None:
         """Apply `read` to a reusable file. Return None if it has changed or cannot be read."""
@@ -298,7 +293,7 @@ class OutputComparison:
         if parts not in self.replacing:
             return
         with suppress(OSError):
-            if self._disk.read_symlink(self._dirs.locate(parts)) == target:
+            if self.disk.read_symlink(self.dirs.locate(parts)) == target:
                 del self.replacing[parts], self.reserved[parts]
                 self._unchanged.add(parts)
 
@@ -309,11 +304,11 @@ class OutputComparison:
         """
         if parts not in self.existing_dirs:
             return None
-        directory = self._dirs.open(parts)
+        directory = self.dirs.open(parts)
         found = directory.stat()
         if found is None or is_private_mode(found.mode) or found.mode & S_ISVTX:
             return None
-        if self._modes.find_imposed_mode():
+        if self.modes.find_imposed_mode():
             return None
         return found.mode & 0o700 if directory.is_owned_by_user() else None
 
@@ -331,18 +326,18 @@ class OutputComparison:
         """
         with suppress(FileNotFoundError, NotADirectoryError, Conflict, UsageError):
             if parts in self._link_targets and parts in self._unchanged:
-                return resolve_and_stat(self._disk, self._dirs.locate(parts))[1]
-            return self._dirs.stat(parts)
+                return resolve_and_stat(self.disk, self.dirs.locate(parts))[1]
+            return self.dirs.stat(parts)
         return None
 
     def _describe_existing(self, existing: list[PathParts]) -> str:
         if len(existing) == 1:
-            return f"{self._dirs.locate(existing[0])} already exists"
+            return f"{self.dirs.locate(existing[0])} already exists"
         names = format_truncated_list(["/".join(parts) for parts in existing], _MAX_NAMES_IN_ERROR)
-        return f"{len(existing)} files already exist in {self._dirs.path}: {names}"
+        return f"{len(existing)} files already exist in {self.dirs.path}: {names}"
 
     def _make_type_conflict_error(self, conflicts: dict[PathParts, str]) -> Conflict:
-        causes = [f"{self._dirs.locate(parts)} {why}" for parts, why in conflicts.items()]
+        causes = [f"{self.dirs.locate(parts)} {why}" for parts, why in conflicts.items()]
         names = format_truncated_list(causes, _MAX_NAMES_IN_ERROR)
         return Conflict(
             f"cannot write the output: {names}",

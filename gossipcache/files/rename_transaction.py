@@ -8,7 +8,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Iterable
 from contextlib import closing, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import PurePath
 
 from gossipcache.errors import Conflict, GossipcacheError
@@ -20,13 +20,15 @@ from gossipcache.system.filesystem import RENAMEAT2_UNSUPPORTED_ERRNOS, Disk, Di
 FILE_EXISTS_HINT = "add `overwrite=True` to replace it, or choose another output path"
 
 
+@dataclass(eq=False)
 class RenameTransaction:
     """A series of renames from staging to the destination that can be rolled back."""
 
-    def __init__(self, disk: Disk, dirs: DirHandleCache, options: OutputOptions) -> None:
-        self._disk = disk
-        self._dirs = dirs
-        self._options = options
+    disk: Disk
+    dirs: DirHandleCache
+    options: OutputOptions
+
+    def __post_init__(self) -> None:
         self._our_inodes: dict[PathParts, int] = {}
         """The inode number of each entry that we moved."""
         self._new: dict[PathParts, None] = {}
@@ -37,15 +39,15 @@ class RenameTransaction:
     def displace(self, target: PathParts, staged: PathParts) -> None:
         """Move the entry at `target`, if there is one, into a staging directory."""
         with suppress(FileNotFoundError):
-            self._dirs.rename(target, staged, "new")
+            self.dirs.rename(target, staged, "new")
             self._displaced.append((staged, target))
 
     def move(self, staged: PathParts, target: PathParts) -> None:
         """Rename `staged` to `target`, merging directories. Raises `Conflict`."""
-        source, directory = self._dirs.open(staged[:-1]), self._dirs.open(target[:-1])
+        source, directory = self.dirs.open(staged[:-1]), self.dirs.open(target[:-1])
         ours = source.stat(staged[-1])
         if ours is None:
-            path = self._dirs.locate(staged)
+            path = self.dirs.locate(staged)
             raise Conflict(f"temporary file {path} was removed by another process", "try again")
         self._our_inodes[target] = ours.inode
         with suppress(FileExistsError):
@@ -57,17 +59,17 @@ class RenameTransaction:
             self.move(staged, target)
         elif ours.kind == theirs.kind == "directory":
             # A concurrent export created this directory, so merge our files into it.
-            for name in self._dirs.open(staged).list_names():
+            for name in self.dirs.open(staged).list_names():
                 self.move((*staged, name), (*target, name))
-        elif self._options.overwrite and _is_replaceable(ours, theirs):
+        elif self.options.overwrite and _is_replaceable(ours, theirs):
             # Sync first, or a power failure could persist the rename but not the data, losing both
             # the old and the new file.
-            self._dirs.sync_entry(staged, ours.kind)
+            self.dirs.sync_entry(staged, ours.kind)
             self._replace(staged, target)
         elif not self._is_duplicate(staged, target, ours, theirs):
-            raise make_file_exists_error(self._dirs.locate(target))
-        elif self._options.sync:
-            self._dirs.sync_entry(target, theirs.kind)
+            raise make_file_exists_error(self.dirs.locate(target))
+        elif self.options.sync:
+            self.dirs.sync_entry(target, theirs.kind)
 
     def _is_duplicate(
         self, staged: PathParts, target: PathParts, ours: FileStat, theirs: FileStat
@@ -76,29 +78,29 @@ class RenameTransaction:
         if replace(theirs, inode=ours.inode, mtime_ns=ours.mtime_ns) != ours:
             return False
         if ours.kind == "link":
-            links = self._dirs.locate(staged), self._dirs.locate(target)
-            return len(set(map(self._disk.read_symlink, links))) == 1
+            links = self.dirs.locate(staged), self.dirs.locate(target)
+            return len(set(map(self.disk.read_symlink, links))) == 1
         with (
-            closing(self._dirs.open_file(staged, "read")) as file,
-            closing(self._dirs.open_file(target, "read")) as other,
+            closing(self.dirs.open_file(staged, "read")) as file,
+            closing(self.dirs.open_file(target, "read")) as other,
         ):
             return has_same_bytes(file, other, 0, ours.size)
 
     def _replace(self, staged: PathParts, target: PathParts) -> None:
         try:
-            self._dirs.rename(staged, target, "exchange")
+            self.dirs.rename(staged, target, "exchange")
         except OSError as error:
             if error.errno == errno.EBUSY:
                 self._mounted.append((staged, target))
             elif error.errno in RENAMEAT2_UNSUPPORTED_ERRNOS:
-                self._dirs.rename(staged, target, "replace")
+                self.dirs.rename(staged, target, "replace")
             else:
                 raise
             return
         self._exchanged.append((staged, target))
-        replaced = self._dirs.stat(staged)
+        replaced = self.dirs.stat(staged)
         if replaced is not None and replaced.kind in ("directory", "other"):
-            raise make_file_exists_error(self._dirs.locate(target))
+            raise make_file_exists_error(self.dirs.locate(target))
 
     def overwrite_mount_points(self) -> None:
         """Overwrite bind-mounted target files in place, because they cannot be renamed over.
@@ -107,30 +109,30 @@ class RenameTransaction:
         """
         for staged, target in self._mounted:
             with (
-                closing(self._dirs.open_file(staged, "read")) as content,
-                closing(self._dirs.open_file(target, "write")) as file,
+                closing(self.dirs.open_file(staged, "read")) as content,
+                closing(self.dirs.open_file(target, "write")) as file,
             ):
-                overwrite_in_place(content, file, sync=self._options.sync)
+                overwrite_in_place(content, file, sync=self.options.sync)
 
     def roll_back(self, created: Iterable[PathParts]) -> None:
         """Restore replaced files and remove new ones, on a best-effort basis."""
         for staged, target in reversed(self._exchanged):
             with suppress(OSError, GossipcacheError):
                 if self._is_own_entry(target):
-                    self._dirs.rename(staged, target, "exchange")
+                    self.dirs.rename(staged, target, "exchange")
         # Remove entries individually, since other programs may have added files to our directories.
         for parts in reversed(list(created)):
             if any(parts[:length] in self._new for length in range(1, len(parts) + 1)):
                 with suppress(OSError, GossipcacheError):
                     if self._is_own_entry(parts):
-                        self._dirs.remove(parts)
+                        self.dirs.remove(parts)
         for staged, target in self._displaced:
             with suppress(OSError, GossipcacheError):
-                self._dirs.rename(staged, target, "new")
+                self.dirs.rename(staged, target, "new")
 
     def _is_own_entry(self, target: PathParts) -> bool:
         """Return whether `target` is still the entry that we wrote."""
-        file_stat = self._dirs.stat(target)
+        file_stat = self.dirs.stat(target)
         return (
             file_stat is not None
             and self._our_inodes.get(target, file_stat.inode) == file_stat.inode

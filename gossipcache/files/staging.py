@@ -8,6 +8,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Collection, Container, Iterable, Mapping
 from contextlib import closing, suppress
+from dataclasses import KW_ONLY, dataclass
 from pathlib import PurePath
 from stat import S_ISGID
 from typing import TYPE_CHECKING
@@ -33,10 +34,11 @@ _NO_LINK_ERRNOS = LINK_UNSUPPORTED_ERRNOS | {errno.EXDEV, errno.EACCES, errno.EN
 """Errors from link(2) after which we fall back to copying."""
 
 
+@dataclass(eq=False)
 class StagedEntries:
     """The new files, directories and symlinks of an output. Finish with `apply_metadata`.
 
-    Args:
+    Attributes:
         existing_dirs: See `OutputComparison`, which may still change it.
         reserved: Likewise.
         replacing: Likewise.
@@ -44,28 +46,18 @@ class StagedEntries:
         sync: Whether `apply_metadata` makes the entries durable.
     """
 
-    def __init__(
-        self,
-        disk: Disk,
-        dirs: DirHandleCache,
-        staging_dirs: StagingDirs,
-        modes: OutputModes,
-        *,
-        existing_dirs: Container[PathParts],
-        reserved: Container[PathParts],
-        replacing: Mapping[PathParts, FileStat],
-        private_dirs: Container[PathParts],
-        sync: bool,
-    ) -> None:
-        self._disk = disk
-        self._dirs = dirs
-        self._staging_dirs = staging_dirs
-        self._modes = modes
-        self._existing_dirs = existing_dirs
-        self._reserved = reserved
-        self._replacing = replacing
-        self._private_dirs = private_dirs
-        self._sync = sync
+    disk: Disk
+    dirs: DirHandleCache
+    staging_dirs: StagingDirs
+    modes: OutputModes
+    _: KW_ONLY
+    existing_dirs: Container[PathParts]
+    reserved: Container[PathParts]
+    replacing: Mapping[PathParts, FileStat]
+    private_dirs: Container[PathParts]
+    sync: bool
+
+    def __post_init__(self) -> None:
         self._names: dict[PathParts, str] = {}
         """The name of each reserved path in its staging directory."""
         self.created: dict[PathParts, EntryKind] = {}
@@ -113,7 +105,7 @@ class StagedEntries:
         Return False if the two are on different file systems, if the link cannot get the group of
         its directory, or if it would be open to more users than the file that it replaces.
         """
-        old = self._replacing.get(parts)
+        old = self.replacing.get(parts)
         # Without attributes, the link keeps the mode of the cached file.
         if attributes is None and old and existing.stat().mode & ~old.mode & 0o066:
             return False
@@ -148,13 +140,13 @@ class StagedEntries:
         if parent is None or parent.mode & S_ISGID or directory.creation_mode(0o777, 0o777):
             return False
         try:
-            with closing(self._disk.open_dir(path.parent)) as source:
+            with closing(self.disk.open_dir(path.parent)) as source:
                 found = source.stat(path.name)
                 if found is None or found.file_id != file.stat().file_id:
                     return False  # The path is gone, or we are in another mount namespace.
                 source.rename(path.name, directory, name, "new")
                 with suppress(OSError, GossipcacheError):
-                    source.symlink(str(self._dirs.locate(parts)), path.name)
+                    source.symlink(str(self.dirs.locate(parts)), path.name)
         except OSError:
             return False
         self._record_file(parts, attributes)
@@ -163,7 +155,7 @@ class StagedEntries:
     def _choose_mode(
         self, parts: PathParts, directory: DirHandle, attributes: FileAttributes | FileEntry
     ) -> int:
-        return self._modes.choose_mode(parts, directory, attributes, self._replacing.get(parts))
+        return self.modes.choose_mode(parts, directory, attributes, self.replacing.get(parts))
 
     def _record_file(
         self, parts: PathParts, attributes: FileAttributes, *, has_mode: bool = False
@@ -185,7 +177,7 @@ class StagedEntries:
 
     def is_changed_by_commit(self, parts: PathParts) -> bool:
         """Return whether a finished file has yet to be renamed or given its mode."""
-        return parts in self._reserved or parts in self._pending_modes
+        return parts in self.reserved or parts in self._pending_modes
 
     def symlink(self, target: str, parts: PathParts) -> None:
         """Stage a symlink. After an `OSError`, the other entries can still be committed."""
@@ -195,12 +187,12 @@ class StagedEntries:
 
     def mkdir(self, parts: PathParts) -> None:
         """Stage a directory, unless it already exists."""
-        if parts not in self._existing_dirs and parts not in self.created:
+        if parts not in self.existing_dirs and parts not in self.created:
             parent, _ = self._ensure_parent_dir(parts)
-            attributes = FileAttributes(executable=True, private=parts in self._private_dirs)
+            attributes = FileAttributes(executable=True, private=parts in self.private_dirs)
             mode = self._choose_mode(parts, parent, attributes)
             self._staged_dirs[parts] = staged = self.assign_location(parts)
-            self._dirs.mkdir(staged)
+            self.dirs.mkdir(staged)
             self.created[parts] = "directory"
             self._pending_modes[parts] = mode
 
@@ -211,39 +203,39 @@ class StagedEntries:
         """
         ancestor, missing = parts[:-1], []
         if ancestor in self._staged_dirs:
-            return self._dirs.open(self._staged_dirs[ancestor]), parts[-1]
-        while ancestor not in self._existing_dirs and ancestor not in self.created:
+            return self.dirs.open(self._staged_dirs[ancestor]), parts[-1]
+        while ancestor not in self.existing_dirs and ancestor not in self.created:
             missing.append(ancestor)
             ancestor = ancestor[:-1]
         for directory in reversed(missing):
             self.mkdir(directory)
-        if parts in self._reserved:
-            return self._staging_dirs.ensure(parts[:-1]), self.assign_location(parts)[-1]
-        return self._dirs.open(self._staged_dirs[parts[:-1]]), parts[-1]
+        if parts in self.reserved:
+            return self.staging_dirs.ensure(parts[:-1]), self.assign_location(parts)[-1]
+        return self.dirs.open(self._staged_dirs[parts[:-1]]), parts[-1]
 
     def assign_location(self, parts: PathParts) -> PathParts:
         """Return where a destination path is staged. The first call gives it a name there."""
-        if parts in self._reserved:
+        if parts in self.reserved:
             name = self._names.setdefault(parts, f"{STAGED_ENTRY_PREFIX}{len(self._names)}")
-            return (*parts[:-1], self._staging_dirs.name, name)
+            return (*parts[:-1], self.staging_dirs.name, name)
         return (*self._staged_dirs[parts[:-1]], parts[-1])
 
     def apply_metadata(self) -> None:
         """Set the modes and mtimes of all staged entries, syncing them first if requested."""
-        if self._sync:
+        if self.sync:
             self.bulk_sync(self.created, min_count=_MIN_BULK_SYNC_COUNT)
             for parts, kind in reversed(self.created.items()):
-                self._dirs.sync_entry(self.assign_location(parts), kind)
-            self._staging_dirs.sync()
+                self.dirs.sync_entry(self.assign_location(parts), kind)
+            self.staging_dirs.sync()
         while self._pending_mtimes:
             parts, mtime_ns = self._pending_mtimes.popitem()
             staged = self.assign_location(parts)
-            self._dirs.open(staged[:-1]).set_mtime(staged[-1], mtime_ns)
+            self.dirs.open(staged[:-1]).set_mtime(staged[-1], mtime_ns)
         # Go bottom-up, because the umask may leave a directory inaccessible to us.
         while self._pending_modes:
             parts, mode = self._pending_modes.popitem()
             staged = self.assign_location(parts)
-            self._dirs.open(staged[:-1]).set_mode(staged[-1], mode)
+            self.dirs.open(staged[:-1]).set_mode(staged[-1], mode)
 
     def bulk_sync(self, entries: Collection[PathParts], *, min_count: int) -> None:
         """Flush many staged files to disk at once, which speeds up the individual syncs."""
@@ -254,4 +246,4 @@ class StagedEntries:
     def sync_files(self, entries: Iterable[PathParts]) -> None:
         """Flush those `entries` that are staged files, so that what they supersede can go."""
         files = (parts for parts in entries if self.created.get(parts) == "file")
-        self._disk.sync_all(self._dirs.locate(self.assign_location(parts)) for parts in files)
+        self.disk.sync_all(self.dirs.locate(self.assign_location(parts)) for parts in files)

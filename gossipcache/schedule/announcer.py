@@ -80,21 +80,18 @@ class ReportChanged:
 AnnouncerEffect = SendToReplica | ReportUnknown | ReportChanged
 
 
+@dataclass(eq=False)
 class Announcer:
     """The state machine that keeps replicas up to date on which tasks this node holds.
 
     `replicas_of` and `is_alive` must reflect the current ring and membership.
     """
 
-    def __init__(
-        self,
-        replicas_of: Callable[[TaskId], tuple[NodeId, ...]],
-        is_alive: Callable[[NodeId], bool],
-        rng: random.Random,
-    ) -> None:
-        self._replicas_of = replicas_of
-        self._is_alive = is_alive
-        self._rng = rng
+    replicas_of: Callable[[TaskId], tuple[NodeId, ...]]
+    is_alive: Callable[[NodeId], bool]
+    rng: random.Random
+
+    def __post_init__(self) -> None:
         self._local_tasks: dict[TaskId, AnnouncedTask] = {}
         self._replicas: dict[TaskId, tuple[NodeId, ...]] = {}
         self._queues: dict[NodeId, AnnounceQueue] = {}
@@ -148,9 +145,9 @@ class Announcer:
 
     def on_members_changed(self, now: float) -> None:
         """Reset the queues of dead replicas, and shorten the backoff of live ones."""
-        delay = self._rng.random() * MAX_REANNOUNCE_DELAY_S
+        delay = self.rng.random() * MAX_REANNOUNCE_DELAY_S
         for replica, queue in list(self._queues.items()):
-            if not self._is_alive(replica):
+            if not self.is_alive(replica):
                 self._queues[replica] = AnnounceQueue(
                     queue.assigned_count, ready=self._list_assigned(replica)
                 )
@@ -161,7 +158,7 @@ class Announcer:
         """Schedule the replicas of every task to be recomputed."""
         self.on_members_changed(now)
         self._rebalance_queue = deque(dict.fromkeys([*self._rebalance_queue, *self._local_tasks]))
-        delay = self._rng.random() * MAX_REANNOUNCE_DELAY_S
+        delay = self.rng.random() * MAX_REANNOUNCE_DELAY_S
         self._rebalance_at = min(self._rebalance_at, now + delay)
 
     def on_response(
@@ -300,7 +297,7 @@ class Announcer:
     def _update_replicas(self, task_id: TaskId) -> bool:
         """Move the task to the queues of its current replicas, and return whether they changed."""
         previous = self._replicas.get(task_id, ())
-        replicas = _intern_replicas(self._replicas_of(task_id))
+        replicas = _intern_replicas(self.replicas_of(task_id))
         self._replicas[task_id] = replicas
         for replica in previous:
             if replica not in replicas:
@@ -333,7 +330,7 @@ class Announcer:
     def _start_next_request(
         self, replica: NodeId, queue: AnnounceQueue, now: float
     ) -> list[AnnouncerEffect]:
-        if not self._is_alive(replica):
+        if not self.is_alive(replica):
             queue.back_off(now, self._random_jitter())
             return []
         is_heartbeat_due = bool(queue.announced) and queue.heartbeat_at <= now
@@ -372,7 +369,7 @@ class Announcer:
         return _ENTRY_OVERHEAD_BYTES + id_count * ENCODED_ID_BYTES
 
     def _random_jitter(self) -> float:
-        return 0.8 + 0.4 * self._rng.random()
+        return 0.8 + 0.4 * self.rng.random()
 
 
 @lru_cache(maxsize=4096)

@@ -66,18 +66,15 @@ class AssignmentResult:
     """Stripe fetchers that lost a stripe to this child and must be notified."""
 
 
+@dataclass(eq=False)
 class ParentAssigner:
     """The parent assignments of all children on this scheduler."""
 
-    def __init__(
-        self,
-        cluster: ClusterState,
-        holder_table: HolderTable,
-        rng: random.Random,
-    ) -> None:
-        self._cluster = cluster
-        self._holder_table = holder_table
-        self._rng = rng
+    cluster: ClusterState
+    holder_table: HolderTable
+    rng: random.Random
+
+    def __post_init__(self) -> None:
         self._children_by_parent: dict[NodeId, dict[NodeId, dict[ChildSession, None]]] = {}
         """The sessions of each node that downloads from each parent."""
         self._zone_stripes: dict[tuple[SwarmKey, str], ZoneStripes] = {}
@@ -110,7 +107,7 @@ class ParentAssigner:
             chosen += self._choose_cross_zone_parents(child, swarm, stripes, other_zones, now)
         if child.need.is_blocked:
             chosen += self._choose_complete_holder(child, chosen, now)
-        remote_parents = [node for node in chosen if self._cluster.zone_of(node) != child.zone]
+        remote_parents = [node for node in chosen if self.cluster.zone_of(node) != child.zone]
         cross_zone = CrossZonePlan(tuple(sorted(remote_parents)), stripes)
         has_same_parents = set(chosen) == set(child.parents)
         changed = child.version == 0 or not has_same_parents or cross_zone != child.cross_zone
@@ -238,7 +235,7 @@ class ParentAssigner:
         same_zone = {
             parent: coverage
             for parent, coverage in candidates.items()
-            if self._cluster.zone_of(parent) == zone
+            if self.cluster.zone_of(parent) == zone
         }
         other_zones = {
             parent: coverage for parent, coverage in candidates.items() if parent not in same_zone
@@ -301,23 +298,23 @@ class ParentAssigner:
         presumed = child.previous_parents
         if not (self._is_current(child) or any(held.complete for _, held in holders)):
             presumed = (*presumed, child.publisher)
-        coverage = dict.fromkeys(filter(self._cluster.is_alive, presumed), 0.5)
+        coverage = dict.fromkeys(filter(self.cluster.is_alive, presumed), 0.5)
         current_parents = (holder for holder in holders if holder[0] in child.parents)
         for parent, held in self._sample(holders, current_parents):
             coverage[parent] = held.pieces / max(1, held.piece_count)
         return coverage
 
     def _is_current(self, child: ChildSession) -> bool:
-        current = self._cluster.get_manifest(child.task_id)
+        current = self.cluster.get_manifest(child.task_id)
         return current is not None and current.blob_id == child.blob_id
 
     def _list_holders(self, child: ChildSession) -> list[tuple[NodeId, AnnouncedTask]]:
         """Return the complete holders in the child's zone, or all holders if there are none."""
-        holders = list(self._holder_table.iter_holders(child.task_id, child.blob_id))
+        holders = list(self.holder_table.iter_holders(child.task_id, child.blob_id))
         same_zone = [
             (parent, held)
             for parent, held in holders
-            if held.complete and self._cluster.zone_of(parent) == child.zone
+            if held.complete and self.cluster.zone_of(parent) == child.zone
         ]
         return same_zone or holders
 
@@ -328,7 +325,7 @@ class ParentAssigner:
         for other in dict.fromkeys(
             [*own, *self._sample(same_zone), *self._sample_all_zones(swarm, same_zone)]
         ):
-            if self._cluster.is_alive(other.node_id):
+            if self.cluster.is_alive(other.node_id):
                 yield other
 
     def _sample_all_zones(
@@ -349,7 +346,7 @@ class ParentAssigner:
         """
         if len(population) <= MAX_CANDIDATES:
             return population
-        return [*required, *self._rng.sample(population, MAX_CANDIDATES)]
+        return [*required, *self.rng.sample(population, MAX_CANDIDATES)]
 
     def _count_used_slots(self, parent: NodeId, child: ChildSession, swarm: TaskSwarm) -> int:
         """Return how many slots of `parent` are taken by nodes other than `child`."""

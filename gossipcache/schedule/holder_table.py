@@ -61,16 +61,18 @@ class _Holder:
     """Tasks with fewer copies than required, for which this node should request more."""
 
 
+@dataclass(eq=False)
 class HolderTable:
     """A map from each task to the nodes that have announced it.
 
     The number of entries per node is limited, and a node's entries expire when its heartbeats stop.
     """
 
-    def __init__(self, node_id: NodeId, cluster: ClusterState, rng: random.Random) -> None:
-        self._node_id = node_id
-        self._cluster = cluster
-        self._rng = rng
+    node_id: NodeId
+    cluster: ClusterState
+    rng: random.Random
+
+    def __post_init__(self) -> None:
         self._nodes: OrderedDict[NodeId, _Holder] = OrderedDict()
         """Ordered by expiry time."""
         self._holders: dict[TaskId, tuple[_Holder, ...]] = {}
@@ -85,7 +87,7 @@ class HolderTable:
 
     def on_announce(self, batch: AnnounceBatch, sender: NodeId, now: float) -> AnnounceResponse:
         """Apply a batch of announcements. Raises `NotReady` if `sender` is not a live member."""
-        self._cluster.require_live_member(sender)
+        self.cluster.require_live_member(sender)
         if batch.fresh:
             self._remove_node(sender)
         holder = self._refresh_holder(sender, now)
@@ -100,7 +102,7 @@ class HolderTable:
 
         Raises `NotReady` if `sender` is not a live member.
         """
-        self._cluster.require_live_member(sender)
+        self.cluster.require_live_member(sender)
         holder = self._nodes.get(sender)
         if holder is None or not _matches_heartbeat(holder.announced, heartbeat):
             return HeartbeatResponse(resync=True)
@@ -116,7 +118,7 @@ class HolderTable:
         """Flag the holders that know an older version, and count the task's copies again."""
         if task_id not in self._holders and task_id not in self._offline_holders:
             return
-        record = self._cluster.record_of(task_id)
+        record = self.cluster.record_of(task_id)
         if record is not None and record.manifest is None:
             self._offline_holders.pop(task_id, None)
         for holder in self._holders.get(task_id, ()):
@@ -130,14 +132,14 @@ class HolderTable:
 
         The default is the task's current blob. Without a record, we take each holder's word for it.
         """
-        record = self._cluster.record_of(task_id) if blob_id is None else None
+        record = self.cluster.record_of(task_id) if blob_id is None else None
         if record is not None:
             if record.manifest is None:
                 return
             blob_id = record.manifest.blob_id
-        signed = None if blob_id is None else self._cluster.find_manifest(task_id, blob_id)
+        signed = None if blob_id is None else self.cluster.find_manifest(task_id, blob_id)
         for holder in self._holders.get(task_id, ()):
-            if not self._cluster.is_alive(holder.node_id):
+            if not self.cluster.is_alive(holder.node_id):
                 continue
             held = holder.announced[task_id]
             if held.blob_id == blob_id or (blob_id is None and held.is_current):
@@ -166,7 +168,7 @@ class HolderTable:
                 for node_id in copies
                 if not self._nodes[node_id].announced[current.task_id].is_linked
             )
-            copies = self._cluster.iter_trusted_machines(unlinked)
+            copies = self.cluster.iter_trusted_machines(unlinked)
         return list(islice(copies, required_count))
 
     def sample_spare(self, node_id: NodeId) -> tuple[TaskId, ...]:
@@ -183,7 +185,7 @@ class HolderTable:
         make several holders repair the same task. The total is extrapolated if the sample is full.
         """
         flagged = (self._nodes.get(node_id) or _Holder(node_id)).under_replicated
-        restarting = self._cluster.list_restarting()
+        restarting = self.cluster.list_restarting()
         sample: list[TaskId] = []
         for drawn, task_id in enumerate(self._iter_shuffled(flagged), start=1):
             is_deferred = self._defer_repair(task_id, flagged[task_id], restarting, now)
@@ -206,7 +208,7 @@ class HolderTable:
         if len(expected) < shortage.missing_count:
             return False
         if shortage.due_at is None:
-            shortage.due_at = now + self._cluster.repair_grace_period_s
+            shortage.due_at = now + self.cluster.repair_grace_period_s
         return now < shortage.due_at
 
     def mark_offline(self, node_id: NodeId) -> None:
@@ -214,7 +216,7 @@ class HolderTable:
         holder = self._remove_node(node_id)
         for task_id in holder.announced:
             held = holder.announced[task_id]
-            is_deleted = task_id in holder.changed and self._cluster.get_manifest(task_id) is None
+            is_deleted = task_id in holder.changed and self.cluster.get_manifest(task_id) is None
             if is_deleted or not (held.complete and held.is_current):
                 continue
             offline = (*self._offline_holders.pop(task_id, ()), (node_id, held.blob_id))
@@ -224,7 +226,7 @@ class HolderTable:
 
     def list_offline_holders(self, task_id: TaskId) -> tuple[NodeId, ...]:
         """Return the nodes that had a copy of the task's current blob when they went offline."""
-        record = self._cluster.record_of(task_id)
+        record = self.cluster.record_of(task_id)
         return tuple(
             node_id
             for node_id, blob_id in self._offline_holders.get(task_id, ())
@@ -268,7 +270,7 @@ class HolderTable:
                 self._withdraw_entry(holder, task_id)
                 continue
             self._put_entry(holder, held)
-            record = self._cluster.record_of(task_id)
+            record = self.cluster.record_of(task_id)
             _flag_change(holder, task_id, record)
             is_changed = record is not None and record.version > held.version
             is_unknown = record is None or record.version < held.version
@@ -281,7 +283,7 @@ class HolderTable:
         )
 
     def _can_add_entry(self, holder: _Holder, task_id: TaskId) -> bool:
-        if self._node_id not in self._cluster.replicas_of(task_id):
+        if self.node_id not in self.cluster.replicas_of(task_id):
             return False
         limit = MAX_TASKS_PER_PEER
         if self._entry_count >= MAX_TOTAL_ENTRIES:
@@ -347,7 +349,7 @@ class HolderTable:
         holders = self._holders.get(task_id)
         if holders is None:
             return
-        current = self._cluster.get_manifest(task_id)
+        current = self.cluster.get_manifest(task_id)
         copies = dict.fromkeys(self.list_copies(task_id, current.blob_id) if current else ())
         surplus = 0 if current is None else len(copies) - current.manifest.copies
         repairer, missing_count = None, 0
@@ -373,17 +375,17 @@ class HolderTable:
         An untrusted holder could neglect that, so it is the last choice.
         """
         ranked = sorted(copies, key=lambda node_id: (node_id != current.publisher, node_id))
-        return next(self._cluster.iter_trusted_machines(ranked), ranked[0])
+        return next(self.cluster.iter_trusted_machines(ranked), ranked[0])
 
     def _is_first_live_replica(self, task_id: TaskId) -> bool:
-        live = filter(self._cluster.is_alive, self._cluster.replicas_of(task_id))
-        return next(live, None) == self._node_id
+        live = filter(self.cluster.is_alive, self.cluster.replicas_of(task_id))
+        return next(live, None) == self.node_id
 
     def _iter_shuffled(self, task_ids: Iterable[TaskId]) -> Iterator[TaskId]:
         """Yield the tasks in random order, shuffling only as many as the caller consumes."""
         remaining = list(task_ids)
         while remaining:
-            index = self._rng.randrange(len(remaining))
+            index = self.rng.randrange(len(remaining))
             remaining[index], remaining[-1] = remaining[-1], remaining[index]
             yield remaining.pop()
 

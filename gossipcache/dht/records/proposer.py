@@ -81,14 +81,16 @@ ChangeBatch = Mapping[TaskId, ChangeFunction | None]
 """The change function for each record. None commits the newest accepted value unchanged."""
 
 
+@dataclass(eq=False)
 class Proposer:
     """The proposer of one scheduler. Callers must serialize writes to the same record."""
 
-    def __init__(self, acceptor: Acceptor, transport: PaxosTransport, rng: random.Random) -> None:
-        self.acceptor = acceptor
-        self.transport = transport
-        self.rng = rng
-        self._proposer_id = rng.randbytes(8)
+    acceptor: Acceptor
+    transport: PaxosTransport
+    rng: random.Random
+
+    def __post_init__(self) -> None:
+        self._proposer_id = self.rng.randbytes(8)
         """Randomized on every start, so that ballots stay unique when the counter resets."""
         self._counter = 0
 

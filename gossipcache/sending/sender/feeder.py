@@ -8,6 +8,7 @@ import socket
 import zlib
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
 from itertools import count
@@ -72,25 +73,21 @@ async def open_feeder(
         source.close()
 
 
+@dataclass(eq=False)
 class LocalFeeder:
     """A `Feeder` that starts a node only if some host lacks more than its stream carries."""
 
-    def __init__(
-        self,
-        source: Source,
-        options: FeedOptions,
-        reserved_port: socket.socket,
-        nursery: trio.Nursery,
-    ) -> None:
-        self.listing = source.listing
-        self.compressed_listing = zlib.compress(encode_listing(source.listing), level=1)
-        self._source = source
-        self._options = options
-        self._reserved_port = reserved_port
-        self._nursery = nursery
+    source: Source
+    options: FeedOptions
+    reserved_port: socket.socket
+    nursery: trio.Nursery
+
+    def __post_init__(self) -> None:
+        self.listing = self.source.listing
+        self.compressed_listing = zlib.compress(encode_listing(self.source.listing), level=1)
         self._attempts: dict[int, _Attempt] = {}
         self._source_lock = trio.Lock()
-        self._parts = PartList(source, self._publish)
+        self._parts = PartList(self.source, self._publish)
         self._cluster_lock = trio.Lock()
         self._cluster: TemporaryCluster | None = None
 
@@ -112,10 +109,10 @@ class LocalFeeder:
         return False
 
     async def _release_files(self, attempt: _Attempt) -> None:
-        await trio.to_thread.run_sync(self._source.open_files.release_host, attempt.host_index)
+        await trio.to_thread.run_sync(self.source.open_files.release_host, attempt.host_index)
 
     async def build_report(self) -> Report:
-        source, cluster = self._source, self._cluster
+        source, cluster = self.source, self._cluster
         unreadable = source.unreadable.items()
         return Report(
             changed=tuple(sorted(source.changed)),
@@ -128,7 +125,7 @@ class LocalFeeder:
 
     async def _prepare(self, request: Feed, link: HostLink) -> _Attempt:
         """Tell a host what becomes of each file."""
-        source, options, inventory = self._source, self._options, request.inventory
+        source, options, inventory = self.source, self.options, request.inventory
         probe_distance = partial(trio.from_thread.run, _probe_distance, link)
         async with self._source_lock:  # Hosts mostly need the digests of the same files.
             plan = await trio.to_thread.run_sync(
@@ -166,16 +163,16 @@ class LocalFeeder:
 
     async def _send_last_offer(self, attempt: _Attempt, offer: Offer) -> None:
         """Raise `SourceChanged` instead if the host would then remove its files in vain."""
-        may_remove = self._options.remove_first and attempt.plan.is_short_of_space
+        may_remove = self.options.remove_first and attempt.plan.is_short_of_space
         if may_remove and await trio.to_thread.run_sync(self._has_lost_file, attempt):
             raise SourceChanged("cannot send a file: it has changed")
-        shortfall = await trio.to_thread.run_sync(self._source.record_shortfall, ())
+        shortfall = await trio.to_thread.run_sync(self.source.record_shortfall, ())
         await attempt.link.send(replace(offer, shortfall=shortfall))
 
     def _has_lost_file(self, attempt: _Attempt) -> bool:
         # A stream skips such files itself. Counting them would repeat another failure for ever.
         in_parts = set(attempt.plan.needed).difference(attempt.plan.streamed)
-        is_complete = all(map(self._source.is_available, in_parts))
+        is_complete = all(map(self.source.is_available, in_parts))
         attempt.demand.confirm_parts()
         return attempt.demand.has_lost_part() or not is_complete
 
@@ -214,9 +211,9 @@ class LocalFeeder:
             await trio.to_thread.run_sync(import_module, "gossipcache.sending.sender.cluster")
             from gossipcache.sending.sender.cluster import run_temporary_cluster
 
-            port = self._reserved_port.getsockname()[1]
-            self._reserved_port.close()
-            async with run_temporary_cluster(port, self._options) as self._cluster:
+            port = self.reserved_port.getsockname()[1]
+            self.reserved_port.close()
+            async with run_temporary_cluster(port, self.options) as self._cluster:
                 task_status.started()
                 await trio.sleep_forever()
 
@@ -224,7 +221,7 @@ class LocalFeeder:
             if self._cluster is None:
                 # Other hosts need the cluster, even if the one that has asked for it fails.
                 with trio.CancelScope(shield=True):
-                    await self._nursery.start(run_cluster)
+                    await self.nursery.start(run_cluster)
         assert self._cluster is not None
         return self._cluster
 

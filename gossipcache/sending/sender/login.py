@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator
+from dataclasses import KW_ONLY, dataclass
 
 import trio
 from msgspec.structs import replace
@@ -75,6 +76,7 @@ class Host(HostRow):
         return has_given_up and not self.has_reached_swarm
 
 
+@dataclass(eq=False)
 class Login:
     """The `HostLink` of a host that has taken its inventory.
 
@@ -85,20 +87,14 @@ class Login:
         done: Set once its output is complete.
     """
 
-    def __init__(
-        self,
-        host: Host,
-        connection: HostConnection,
-        listing: Listing,
-        upload_rate: int | None,
-        *,
-        is_preview: bool,
-    ) -> None:
-        self._host = host
-        self._connection = connection
-        self._listing = listing
-        self._upload_rate = upload_rate
-        self._is_preview = is_preview
+    host: Host
+    connection: HostConnection
+    listing: Listing
+    upload_rate: int | None
+    _: KW_ONLY
+    is_preview: bool
+
+    def __post_init__(self) -> None:
         self._has_plan = False
         self._needed_bytes = 0
         self._is_streaming = False
@@ -116,24 +112,24 @@ class Login:
         """Whether the source has yet to read something before the host can go on."""
         if self._is_streaming:
             return not self._pending_count
-        return not self._has_plan or self._host.status.state == "hashing"
+        return not self._has_plan or self.host.status.state == "hashing"
 
     @property
     def has_failed_in_swarm(self) -> bool:
         """Whether the host has started its node, and has then reported an error."""
-        return self.traffic is not None and self._connection.has_reported_failure
+        return self.traffic is not None and self.connection.has_reported_failure
 
     async def send(self, message: FeedMessage) -> None:
         self._record_sent(message)
         is_content = isinstance(message, Block | Batch)
         self._pending_count += 1
-        await self._connection.send_without_timeout(
-            message, self._upload_rate if is_content else None
+        await self.connection.send_without_timeout(
+            message, self.upload_rate if is_content else None
         )
         if not _needs_answer(message):
             self._pending_count -= 1
-        if isinstance(message, Offer) and self._host.status.state == "hashing":
-            self._host.update(state="receiving")
+        if isinstance(message, Offer) and self.host.status.state == "hashing":
+            self.host.update(state="receiving")
 
     async def receive(self) -> FeedMessage:
         return await self._answers.receive()
@@ -143,15 +139,15 @@ class Login:
             case Prepare() as plan:
                 self._has_plan, self._is_streaming = True, bool(plan.streamed)
                 self._needed_bytes = self._measure(plan.needed)
-                if not self._is_preview:
+                if not self.is_preview:
                     self._unoffered = set(plan.needed).difference(plan.streamed)
-                self._host.progressed_at = trio.current_time()
+                self.host.progressed_at = trio.current_time()
                 if plan.streamed:
-                    self._host.update(total_bytes=self._needed_bytes)
+                    self.host.update(total_bytes=self._needed_bytes)
                 if plan.is_distant:
                     self.found_distant.set()
                 if plan.is_resumable:
-                    self._connection.widen_pipes()
+                    self.connection.widen_pipes()
             case Block(position, offset, digest, _, data):
                 size = min(BLOCK_BYTES, self._measure([position]) - offset)
                 self._record_chunk([position] if digest else (), size, data)
@@ -160,7 +156,7 @@ class Login:
             case EndOfStream():
                 self._is_streaming = False
             case Start() if self._unoffered:
-                self._host.update(state="hashing", done_bytes=0, total_bytes=self._needed_bytes)
+                self.host.update(state="hashing", done_bytes=0, total_bytes=self._needed_bytes)
             case Offer(_, files, copies):
                 offered = {*copies, *(file.position for file in files)}
                 self._unoffered -= offered
@@ -169,14 +165,14 @@ class Login:
     def _record_chunk(self, completed: Iterable[int], size_bytes: int, data: memoryview) -> None:
         self.delivered.update(completed)
         if data:
-            self._host.stream_bytes += size_bytes
-            self._host.wire_bytes += len(data)
+            self.host.stream_bytes += size_bytes
+            self.host.wire_bytes += len(data)
 
     async def read_answers(self) -> None:
         """Follow the host until cancelled. The feeder gets only the answers that it needs."""
-        host = self._host
+        host = self.host
         while True:
-            match await self._connection.receive_any():
+            match await self.connection.receive_any():
                 case Ready(public_key, partial_path):
                     host.update(partial_path=os.fsdecode(partial_path))
                     node_id = derive_node_id(public_key).hex()
@@ -214,20 +210,20 @@ class Login:
         return self._has_plan and not self._is_streaming and not self._unoffered
 
     def _complete(self, done: Done) -> None:
-        if max(done.refused | done.growing | done.spared, default=0) >= len(self._listing.entries):
+        if max(done.refused | done.growing | done.spared, default=0) >= len(self.listing.entries):
             raise ProtocolError("invalid message: it names a file that is not listed")
         self.done = done
         if self.traffic is not None:
             self.traffic.done = done
-        self._host.complete(
+        self.host.complete(
             done,
-            network_bytes=self._host.stream_bytes + sum(done.part_bytes.values()),
-            wire_bytes=self._host.wire_bytes + done.wire_bytes,
+            network_bytes=self.host.stream_bytes + sum(done.part_bytes.values()),
+            wire_bytes=self.host.wire_bytes + done.wire_bytes,
         )
 
     def list_entries(self, positions: Iterable[int]) -> Iterator[TreeEntry]:
         """Look up this login's listing. A source that has reconnected has another."""
-        return map(self._listing.entries.__getitem__, positions)
+        return map(self.listing.entries.__getitem__, positions)
 
     def _measure(self, positions: Iterable[int]) -> int:
         return measure_files(self.list_entries(positions))

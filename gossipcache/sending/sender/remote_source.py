@@ -100,21 +100,17 @@ class _RelayedLogin:
     has_lost_file: bool = False
 
 
+@dataclass(eq=False)
 class RemoteFeeder:
     """A `Feeder` whose `read_messages` and `write_messages` must be running."""
 
-    def __init__(
-        self,
-        connection: HostConnection,
-        guard: SourceGuard,
-        compressed_listing: bytes,
-        timeout_s: float | None,
-    ) -> None:
-        self.listing = guard.listing
-        self.compressed_listing = compressed_listing
-        self.connection = connection
-        self._guard = guard
-        self._timeout_s = timeout_s
+    connection: HostConnection
+    guard: SourceGuard
+    compressed_listing: bytes
+    timeout_s: float | None
+
+    def __post_init__(self) -> None:
+        self.listing = self.guard.listing
         self._add_outgoing, self._outgoing = trio.open_memory_channel[Message](0)
         self._logins: dict[int, _RelayedLogin] = {}
         self._login_guards: dict[int, LoginGuard] = {}
@@ -128,7 +124,7 @@ class RemoteFeeder:
                 await self._send(Relayed(request.login, await link.receive()))
 
         outbox, unsent = trio.open_memory_channel[FeedMessage](0)
-        self._login_guards[request.login] = self._guard.guard_login(request)
+        self._login_guards[request.login] = self.guard.guard_login(request)
         self._logins[request.login] = _RelayedLogin(request.host_index, outbox)
         await self._send(request)
         try:
@@ -150,11 +146,11 @@ class RemoteFeeder:
             return False
         await self._send(AskRetry(login, is_outage=is_outage))
         await relayed.has_ended.wait()
-        return relayed.has_lost_file and self._guard.allow_retry(relayed.host_index)
+        return relayed.has_lost_file and self.guard.allow_retry(relayed.host_index)
 
     async def build_report(self) -> Report:
         self._expects_report = True
-        with _limit_wait(self._timeout_s):
+        with _limit_wait(self.timeout_s):
             await self._send(AskReport())
             return await self._reports.receive()
 
@@ -173,7 +169,7 @@ class RemoteFeeder:
                     self._logins[login].has_lost_file = has_lost_file
                     self._logins[login].has_ended.set()
                 case Report() as report if self._expects_report:
-                    self._guard.check_report(report)
+                    self.guard.check_report(report)
                     await self._add_report.send(report)
                 case other:
                     raise make_unexpected_error(other)

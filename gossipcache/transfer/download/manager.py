@@ -12,7 +12,7 @@ from collections.abc import (
     Mapping,
 )
 from contextlib import asynccontextmanager, nullcontext, suppress
-from dataclasses import dataclass, replace
+from dataclasses import KW_ONLY, dataclass, replace
 from functools import partial
 
 import trio
@@ -60,20 +60,18 @@ PARALLEL_READAHEAD_PIECES = 128
 _log = logging.getLogger(__name__)
 
 
+@dataclass(eq=False)
 class DownloadHandle:
     """One caller's view of a shared download, as returned by `DownloadManager.join`."""
 
-    def __init__(
-        self,
-        piece_count: int,
-        on_progress: DownloadProgressCallback | None,
-        on_demand_changed: Callable[[], None] = lambda: None,
-        *,
-        fetch_all: bool = True,
-        may_seek: bool = False,
-    ) -> None:
-        self.fetch_all = fetch_all
-        self.may_seek = may_seek
+    piece_count: int
+    on_progress: DownloadProgressCallback | None
+    on_demand_changed: Callable[[], None] = lambda: None
+    _: KW_ONLY
+    fetch_all: bool = True
+    may_seek: bool = False
+
+    def __post_init__(self) -> None:
         self._is_started = False
         """Whether the blob and this caller's reference are in the store."""
         self.priority_pieces = 0
@@ -86,9 +84,6 @@ class DownloadHandle:
         """The bitmap of the file that contains the range."""
         self.demand = PieceDemand()
         """That of the shared download, once this caller has joined it."""
-        self._on_demand_changed = on_demand_changed
-        self._piece_count = piece_count
-        self._on_progress = on_progress
         self._present = 0
         self._outcome: DownloadResult | BaseException | None = None
         self._written: DownloadResult | None = None
@@ -97,7 +92,7 @@ class DownloadHandle:
     @property
     def have(self) -> PieceSet:
         """The pieces that are readable from the store."""
-        return PieceSet(self._present, self._piece_count)
+        return PieceSet(self._present, self.piece_count)
 
     @property
     def tree(self) -> DigestTree | None:
@@ -107,14 +102,14 @@ class DownloadHandle:
     @property
     def has_all_pieces(self) -> bool:
         """Whether every piece is readable from the store."""
-        return self._present.bit_count() == self._piece_count
+        return self._present.bit_count() == self.piece_count
 
     def prioritize_pieces(self, pieces: range) -> None:
         """Fetch `pieces` before all others, replacing this handle's previous priorities."""
         needed = range_to_bitmap(pieces) & ~self._present
         if needed != self.priority_pieces:
             self.priority_pieces = needed
-            self._on_demand_changed()
+            self.on_demand_changed()
 
     def want_pieces(self, pieces: range, file_pieces: range) -> None:
         """Fetch `pieces` through the swarm, in any order, for as long as the handle is open.
@@ -124,12 +119,12 @@ class DownloadHandle:
         self.range_pieces = range_to_bitmap(pieces)
         self.file_pieces = range_to_bitmap(file_pieces)
         self.wanted_pieces |= self.range_pieces
-        self._on_demand_changed()
+        self.on_demand_changed()
 
     def fetch_remaining(self) -> None:
         """Ask for the whole blob, like `fetch_all` in `DownloadManager.join`."""
         self.fetch_all = True
-        self._on_demand_changed()
+        self.on_demand_changed()
 
     async def supply_piece(self, index: int, data: bytes) -> None:
         """Store a piece from another source than the swarm, if it is valid and still of use."""
@@ -176,15 +171,15 @@ class DownloadHandle:
         if present is not None:
             self._is_started = True
             self._present |= present
-        if progress is not None and self._on_progress is not None:
-            self._on_progress(progress)
+        if progress is not None and self.on_progress is not None:
+            self.on_progress(progress)
         self._changed.notify_all()
 
     def notify_written(self, outcome: DownloadResult) -> None:
         """Mark the blob as complete but not yet durable."""
         self._written = outcome
         self._is_started = True
-        self._present = full_bitmap(self._piece_count)
+        self._present = full_bitmap(self.piece_count)
         self._changed.notify_all()
 
     def notify_finished(self, outcome: DownloadResult | BaseException) -> None:
