@@ -396,7 +396,6 @@ class _Handshake:
         self._is_websocket = True
         peer = Peer(
             node_id=secured.admitted.node_id,
-            public_key=secured.public_key,
             roles=roles,
             remote=self.raw.remote,
         )

@@ -28,7 +28,6 @@ class Peer:
     """The authenticated node at the other end of a connection."""
 
     node_id: NodeId
-    public_key: bytes
     roles: frozenset[str]
     remote: Address
 

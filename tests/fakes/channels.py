@@ -63,7 +63,7 @@ class LinkFaults:
 
 def make_channel_peer(node: NodeId) -> Peer:
     """Return the `Peer` that represents `node` to the other end of a channel."""
-    return Peer(node, bytes(32), frozenset(("peer",)), Address("127.0.0.1", 1))
+    return Peer(node, frozenset(("peer",)), Address("127.0.0.1", 1))
 
 
 class FakeChannel:

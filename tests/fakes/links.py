@@ -119,7 +119,7 @@ class FakeTransport:
         resolve: Callable[[NodeId], Address | None] | None = None,
         on_refused: Callable[[NodeId], None] = lambda _node: None,
     ) -> None:
-        self.me = Peer(identity.node_id, identity.public_key, roles, address)
+        self.me = Peer(identity.node_id, roles, address)
         self.handlers: dict[type[Message], Callable[[Peer, Any], Awaitable[Message | None]]] = {}
         """Tests can replace these to simulate a malicious node."""
         self.wire = LinkFaults()
