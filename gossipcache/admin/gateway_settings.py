@@ -8,7 +8,7 @@ from importlib.util import find_spec
 from gossipcache.admin.local_home import LocalHome
 from gossipcache.admin.membership import can_bind
 from gossipcache.client.autostart import fetch_running_settings, read_settings
-from gossipcache.home.directory import Home
+from gossipcache.home.directory import Home, SettingValues
 from gossipcache.model.ids import parse_address
 
 LISTEN_KEY = "gateway.listen"
@@ -33,10 +33,10 @@ def select_settings(home: Home) -> dict[str, str]:
     return selected
 
 
-def accept_settings(local: LocalHome, offered: Mapping[str, str]) -> dict[str, object]:
+def accept_settings(local: LocalHome, offered: Mapping[str, str]) -> SettingValues:
     """On the new member, return the settings that it has not chosen itself, and can start with."""
     own = read_settings(local.home, {})
-    accepted: dict[str, object] = {}
+    accepted: SettingValues = {}
     for key, value in offered.items():
         if own.origin(key) != "default":
             continue

@@ -47,6 +47,7 @@ from gossipcache.errors import (
 )
 from gossipcache.home.directory import Home
 from gossipcache.home.system_node import explain_missing_node
+from gossipcache.model.fields import JsonObject
 from gossipcache.model.ids import encode_task_name
 from gossipcache.model.path_filter import ALL_PATHS, PathFilter
 from gossipcache.model.results import (
@@ -420,7 +421,7 @@ class ControlClient:
             response.close()
             raise
 
-    def _to_parameters(self, request: Request[Any]) -> dict[str, Any]:
+    def _to_parameters(self, request: Request[Any]) -> JsonObject:
         parameters = request.to_parameters()
         task = getattr(request, "task", None)
         if task is not None:
@@ -566,7 +567,7 @@ class _Line(msgspec.Struct):
     """One line of a streamed response, or the body of an error response."""
 
     progress: Progress | None = None
-    result: dict[str, Any] | None = None
+    result: JsonObject | None = None
     error: _Failure | None = None
     entry: int | None = None
     """In the response to a batch, the index of the request."""
@@ -575,7 +576,7 @@ class _Line(msgspec.Struct):
     total: int = 0
     waits_for: str | None = None
 
-    def get_result(self) -> dict[str, Any]:
+    def get_result(self) -> JsonObject:
         """Return the result, or raise the error that the line reports."""
         if self.error is not None:
             raise from_code(self.error.code, self.error.message, self.error.hint)
@@ -635,7 +636,7 @@ class _ApiResponse:
             )
         return _parse_line(text)
 
-    def read_interim_result(self, on_progress: ProgressCallback | None) -> dict[str, Any]:
+    def read_interim_result(self, on_progress: ProgressCallback | None) -> JsonObject:
         """Pass progress lines to `on_progress`, and return the result that follows them."""
         line = self.read_line()
         while line.progress is not None:
@@ -644,7 +645,7 @@ class _ApiResponse:
             line = self.read_line()
         return line.get_result()
 
-    def read_result(self, on_progress: ProgressCallback | None) -> dict[str, Any]:
+    def read_result(self, on_progress: ProgressCallback | None) -> JsonObject:
         """Call `read_interim_result`, and finish the response."""
         result = self.read_interim_result(on_progress)
         self.finish()
@@ -758,7 +759,7 @@ def _build_request_target(path: str, query: Fields | None) -> str:
         raise UsageError(f"invalid Unicode text: {error.object!a}") from error
 
 
-def _parse_json_object(text: bytes) -> dict[str, Any]:
+def _parse_json_object(text: bytes) -> JsonObject:
     try:
         value = json.loads(text)  # Unlike msgspec, this accepts paths that are not valid UTF-8.
     except ValueError as error:

@@ -33,7 +33,7 @@ from gossipcache.errors import (
     from_code,
 )
 from gossipcache.home.config_file import read_config_text
-from gossipcache.home.directory import Home, RunMode, parse_ready_line
+from gossipcache.home.directory import Home, RunMode, SettingValues, parse_ready_line
 from gossipcache.home.host import find_python
 from gossipcache.home.private_files import open_private_file
 from gossipcache.home.system_node import (
@@ -90,7 +90,7 @@ class StartupPipe:
         self._descriptor = None
 
 
-def read_settings(home: Home, flags: dict[str, object]) -> Settings:
+def read_settings(home: Home, flags: SettingValues) -> Settings:
     """Load the settings of `home` from `flags`, the environment and `config.toml`."""
     from gossipcache.home.settings import load_settings  # Not needed if a node is running.
 
@@ -129,7 +129,7 @@ def freeze_gc_after_imports() -> Iterator[None]:
 
 
 def start_background_node(
-    home: Home, mode: RunMode, flags: dict[str, object], timeout_s: float = math.inf
+    home: Home, mode: RunMode, flags: SettingValues, timeout_s: float = math.inf
 ) -> str:
     """Start a node in the background, through systemd if it is enabled, and return its ready line.
 
@@ -163,7 +163,7 @@ def start_background_node(
 def _spawn_node(
     home: Home,
     mode: RunMode,
-    flags: dict[str, object],
+    flags: SettingValues,
     environment: Mapping[str, str],
     timeout_s: float,
 ) -> bytes:

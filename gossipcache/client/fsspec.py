@@ -53,6 +53,9 @@ BUFFER_BYTES = 2**20
 _TAG_PATTERN = r"\?tag=[^/]*"
 _TAG_HINT = "put a tag into the path, as in gossipcache://NAME?tag=v1"
 
+FileInfo = dict[str, Any]
+"""What fsspec's `info` returns: at least a `name`, a `size` and a `type`."""
+
 
 class _CopyStep(NamedTuple):
     """An entry, or a file in it, and the name and tag that it is copied to."""
@@ -105,7 +108,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
         path = self._strip_protocol(path)
         base, tag = _split_tag(path)
         parent = f"{path}/" if path else ""
-        entries: dict[str, dict[str, Any]] = {}
+        entries: dict[str, FileInfo] = {}
         is_directory = not base
         with suppress(FileNotFoundError):
             task = self._stat(base, tag)
@@ -131,7 +134,7 @@ class CacheFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has n
             return [entries[child] for child in children]
         return [parent + child for child in children]
 
-    def info(self, path: str, **options: Any) -> dict[str, Any]:
+    def info(self, path: str, **options: Any) -> FileInfo:
         """Return the size, type, digest, ETag and mtime of `path`, or raise `FileNotFoundError`."""
         _refuse_tag(options)
         path = self._strip_protocol(path)
@@ -620,11 +623,11 @@ class _TaggedNames(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no t
         self._files = files
         self._tag = tag
 
-    def ls(self, path: str, detail: bool = True, **options: Any) -> list[dict[str, Any]]:
+    def ls(self, path: str, detail: bool = True, **options: Any) -> list[FileInfo]:
         infos = self._files.ls(_join_tag(path, self._tag), **options)
         return [info | {"name": _split_tag(info["name"])[0]} for info in infos]
 
-    def info(self, path: str, **options: Any) -> dict[str, Any]:
+    def info(self, path: str, **options: Any) -> FileInfo:
         return self._files.info(_join_tag(path, self._tag), **options) | {"name": path}
 
     def exists(self, path: str, **options: Any) -> bool:
@@ -716,7 +719,7 @@ def _to_open_mode(mode: str) -> str:
     return "xb" if mode == "create" else "wb"
 
 
-def _build_info(path: str, task: StatResult | ClusterEntry) -> dict[str, Any]:
+def _build_info(path: str, task: StatResult | ClusterEntry) -> FileInfo:
     # `datasets` keys its cache by the ETag. A path in a directory has that of the directory.
     info = {"name": path, "size": task.size, "type": "file"}
     if task.kind == "tree":
@@ -726,7 +729,7 @@ def _build_info(path: str, task: StatResult | ClusterEntry) -> dict[str, Any]:
     return info if is_inner_path else info | {"digest": task.digest}
 
 
-def _build_prefix_info(path: str) -> dict[str, Any]:
+def _build_prefix_info(path: str) -> FileInfo:
     return {"name": path, "size": 0, "type": "directory"}
 
 

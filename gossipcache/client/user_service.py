@@ -24,7 +24,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from gossipcache.errors import GossipcacheError, TimedOut, explain_process_limits
-from gossipcache.home.directory import Home
+from gossipcache.home.directory import Home, SettingValues
 from gossipcache.home.private_files import open_private_file, write_private_file
 from gossipcache.system.build import protect_copy
 from gossipcache.system.paths import is_present, read_if_present
@@ -151,7 +151,7 @@ class UserService:
             )
         return report
 
-    def take_flags(self) -> tuple[dict[str, object], int] | None:
+    def take_flags(self) -> tuple[SettingValues, int] | None:
         """In the node, return the flags of `start` and a descriptor for the report, if it waits."""
         try:
             descriptor = os.open(self._flags_path, os.O_RDWR | os.O_CLOEXEC)

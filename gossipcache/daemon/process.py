@@ -37,7 +37,7 @@ from gossipcache.daemon.log import (
     quote_logfmt,
 )
 from gossipcache.errors import GossipcacheError, HomeInUse, make_thread_limit_error
-from gossipcache.home.directory import Home, RunMode, RunningNode
+from gossipcache.home.directory import Home, RunMode, RunningNode, SettingValues
 from gossipcache.home.settings import Settings
 from gossipcache.node.node import Node
 from gossipcache.requests import StopRequest
@@ -78,7 +78,7 @@ ReadyCallback = Callable[[str], None]
 """A callback that receives the ready line."""
 
 
-def run_foreground(home: Home, flags: dict[str, object]) -> None:
+def run_foreground(home: Home, flags: SettingValues) -> None:
     """Run a node until it is stopped, printing its ready line to stdout."""
     settings = _load_settings_and_configure_logging(home, flags)
     stdout = LineWriter(STDOUT)
@@ -99,7 +99,7 @@ def _notify_systemd() -> None:
 
 
 def _load_settings_and_configure_logging(
-    home: Home, flags: dict[str, object], log_path: Path | None = None
+    home: Home, flags: SettingValues, log_path: Path | None = None
 ) -> Settings:
     """Load the settings and set up logging.
 
@@ -338,7 +338,7 @@ def _run_service(home: Home) -> int:
 
 
 def _run_background(
-    home: Home, flags: dict[str, object], mode: RunMode, startup_pipe: StartupPipe
+    home: Home, flags: SettingValues, mode: RunMode, startup_pipe: StartupPipe
 ) -> int:
     try:
         settings = _load_settings_and_configure_logging(home, flags, home.log_path)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar, get_args
+from typing import TYPE_CHECKING, Annotated, TypeVar, get_args
 from urllib.parse import quote
 
 import msgspec
@@ -26,6 +26,7 @@ from gossipcache.gateway.huggingface.commits import (
 )
 from gossipcache.gateway.mirror.origin import OriginAuth, OriginClient, RequestBlocked
 from gossipcache.httpd.exchange import parse_uint
+from gossipcache.model.fields import JsonObject
 from gossipcache.model.ids import is_hex_digest
 
 if TYPE_CHECKING:
@@ -227,7 +228,7 @@ class UpstreamHub(OriginClient):
         # Otherwise the response would name every file.
         endpoint = f"revision/{commit.id}?expand=gated&expand=private"
         try:
-            about, *_ = await self.read_api(repository, endpoint, token, dict[str, Any])
+            about, *_ = await self.read_api(repository, endpoint, token, JsonObject)
         except (NotFound, NotPermitted):
             return False
         return _is_reported_public(about)
@@ -249,7 +250,7 @@ class UpstreamHub(OriginClient):
 
     async def _fetch_info(self, repository: Repository, revision: str, token: str) -> Commit:
         endpoint = f"revision/{quote(revision, safe='')}"
-        about, *_ = await self.read_api(repository, endpoint, token, dict[str, Any])
+        about, *_ = await self.read_api(repository, endpoint, token, JsonObject)
         commit_id = str(about.get("sha"))
         if not is_commit_id(commit_id):
             raise self.make_invalid_response_error("invalid commit id")
@@ -268,7 +269,7 @@ class UpstreamHub(OriginClient):
         )
 
 
-def _is_reported_public(about: dict[str, Any]) -> bool:
+def _is_reported_public(about: JsonObject) -> bool:
     return about.get("gated") is False and about.get("private") is False
 
 

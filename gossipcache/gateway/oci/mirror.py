@@ -10,7 +10,7 @@ import math
 import re
 from base64 import b64encode
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Annotated, Literal, TypeVar
 from urllib.parse import urlencode
 
 import msgspec
@@ -32,6 +32,7 @@ from gossipcache.gateway.mirror.responses import ResponseCache
 from gossipcache.gateway.mirror.sender import FileSender
 from gossipcache.gateway.objects import DEFAULT_CONTENT_TYPE
 from gossipcache.httpd.exchange import Exchange, decode_json, parse_uint
+from gossipcache.model.fields import JsonObject
 from gossipcache.protocol.index import compute_sha256_cid
 
 if TYPE_CHECKING:
@@ -67,7 +68,7 @@ class _TagPage(msgspec.Struct):
 
 
 class _ReferrerPage(msgspec.Struct):
-    manifests: list[dict[str, Any]] | None = None
+    manifests: list[JsonObject] | None = None
 
 
 class _TokenResponse(msgspec.Struct):
@@ -135,7 +136,7 @@ class RegistryMirror(OriginClient):
         pages = await self._list(name, "tags/list", _TagPage)
         return sorted(tag for page in pages for tag in page.tags or ())
 
-    async def list_referrers(self, name: str, subject: str) -> list[dict[str, Any]]:
+    async def list_referrers(self, name: str, subject: str) -> list[JsonObject]:
         """Return the descriptors of the manifests that refer to the digest `subject`."""
         pages = await self._list(name, f"referrers/{subject}", _ReferrerPage)
         return [item for page in pages for item in page.manifests or ()]

@@ -6,7 +6,7 @@ Nothing here reads or writes anything: `Reconciler.apply` carries out the plans.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -16,7 +16,7 @@ from gossipcache.dht.records.task_record import NO_RECORD, TaskRecord
 from gossipcache.model.ids import BlobId
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.versions import Dot, covers
-from gossipcache.transfer.store.rows import Reference, RemovalReason
+from gossipcache.transfer.store.rows import Reference, ReferencePredicate, RemovalReason
 
 Plan = list[Reference | RemovalReason]
 """For each reference, in order, its new row or the reason for removing it."""
@@ -36,7 +36,7 @@ class _Facts:
     """The current references that have to be replayed."""
     attached: Collection[Dot | None]
     """Their previous versions, which are replayed with them."""
-    is_idle: Callable[[Reference], bool]
+    is_idle: ReferencePredicate
 
     @property
     def is_record_lost(self) -> bool:
@@ -56,8 +56,8 @@ def plan_references(
     record: TaskRecord | None,
     now_s: float,
     pending: Collection[BlobId],
-    is_idle: Callable[[Reference], bool],
-    can_replay: Callable[[Reference], bool],
+    is_idle: ReferencePredicate,
+    can_replay: ReferencePredicate,
     current_epoch: int,
 ) -> Plan:
     """Decide what becomes of each of a task's references, given a quorum's record.
@@ -96,7 +96,7 @@ def _needs_replay(
     item: Reference,
     record: TaskRecord,
     live: SignedManifest | None,
-    can_replay: Callable[[Reference], bool],
+    can_replay: ReferencePredicate,
 ) -> bool:
     """Return whether `item` is current here, but the record neither has it nor has replaced it."""
     if not item.is_current:
@@ -211,7 +211,7 @@ def plan_degraded_references(
     references: Sequence[Reference],
     record: TaskRecord | None,
     pending: Collection[BlobId],
-    can_replay: Callable[[Reference], bool],
+    can_replay: ReferencePredicate,
 ) -> Plan:
     """Follow the head of a degraded record, but supersede nothing that a quorum has confirmed."""
     record = record or NO_RECORD

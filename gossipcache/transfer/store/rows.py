@@ -6,7 +6,7 @@ As in Git, content is immutable and addressed by its hash (`Blob`), and a name o
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import Literal
 
@@ -352,6 +352,9 @@ class Reference(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
         if state == self.state:
             return self
         return replace(self, state=state)
+
+
+ReferencePredicate = Callable[[Reference], bool]
 
 
 class Deletion(Struct, frozen=True, array_like=True):
