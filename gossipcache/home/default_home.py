@@ -15,7 +15,7 @@ from gossipcache.system.paths import is_present
 
 ROOT_CACHE_PATH = "~root/.cache/gossipcache"
 FALLBACK_ROOT_CACHE_PATH = "/var/cache/gossipcache-root"
-"""Stands in for root's cache directory if that is read-only."""
+"""Stands in for root's cache directory if that is read-only, or another user's."""
 
 
 def resolve_home(path: str | None) -> Home:
@@ -136,12 +136,11 @@ def list_checkout_roots(home: Home) -> list[Path]:
 
 def _find_root_cache() -> str:
     with suppress(RuntimeError):
-        directory = _get_user_cache()
-        is_own = os.lstat(find_existing_ancestor(os.path.abspath(directory))).st_uid == 0
-        if is_own:
-            return directory
-    # `sudo -E` keeps the user's `$HOME`, and must find the records of a plain `sudo`.
-    return os.path.expanduser(ROOT_CACHE_PATH)
+        # `sudo -E` keeps the user's `$HOME`, and must find the records of a plain `sudo`.
+        for directory in _get_user_cache(), os.path.expanduser(ROOT_CACHE_PATH):
+            if os.lstat(find_existing_ancestor(os.path.abspath(directory))).st_uid == 0:
+                return directory
+    return FALLBACK_ROOT_CACHE_PATH
 
 
 def _get_user_cache() -> str:

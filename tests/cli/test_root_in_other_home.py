@@ -80,6 +80,17 @@ def test_root_gets_checkout_when_its_cache_directory_cannot_be_created(
     assert Cache(daemon.home.path).get("x").read_bytes() == b"data"
 
 
+def test_root_avoids_its_cache_directory_when_that_is_another_users(
+    daemon: EmbeddedDaemon, root_directory: Path
+) -> None:
+    """A container may have the user's `~/.cache` mounted there."""
+    daemon.put("x", b"data")
+    give_away(daemon.home.path)
+    give_away(root_directory)
+    assert Cache(daemon.home.path).get("x").read_bytes() == b"data"
+    assert not (root_directory / ".cache").exists()
+
+
 @pytest.mark.parametrize("command", ["doctor", "import model", "node start", "cluster init"])
 def test_root_adds_nothing_to_home_when_node_has_never_run(
     run: RunCli, home: Home, command: str
