@@ -16,7 +16,7 @@ import math
 import os
 import resource
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from contextvars import ContextVar
 from functools import partial, wraps
 from pathlib import Path, PurePath
@@ -124,8 +124,8 @@ class _SlotQueue:
 
     async def _wait_for_free_slot(self) -> bool:
         """Return True once a slot is free, or False if it is time for new ones."""
-        if self.reserved_descriptors < self._prompt_descriptors:
-            return self._slots.value > 0
+        if not self._slots.value and self._has_spare_descriptors():
+            return False
         for _ in range(MAX_STALLS):
             with move_on_after(STALL_S):
                 async with self._slots:
@@ -134,6 +134,15 @@ class _SlotQueue:
             reserved = sum(queue.reserved_descriptors for queue in _queues.get().values())
             if reserved < self._limit * 2 / 3:
                 break
+        return False
+
+    def _has_spare_descriptors(self) -> bool:
+        """Return whether few slots are in use, and the program's own files leave room for more."""
+        if self.reserved_descriptors >= self._prompt_descriptors:
+            return False
+        with suppress(OSError):  # Even the listing needs a descriptor.
+            open_count = len(os.listdir("/proc/self/fd"))
+            return open_count + self.reserved_descriptors < self._limit * 2 / 3
         return False
 
 

@@ -125,18 +125,31 @@ async def create_side_by_side(cache: AsyncCache) -> None:
 
     async def create(path: Path) -> None:
         started.append(path)
-        if len(started) == DESCRIPTOR_LIMIT // 6:
+        if len(started) == DESCRIPTOR_LIMIT // 10:
             all_started.set()
         await all_started.wait()
         await create_file(path)
 
     async with anyio.create_task_group() as callers:
-        for number in range(DESCRIPTOR_LIMIT // 6):
+        for number in range(DESCRIPTOR_LIMIT // 10):
             callers.start_soon(cache.get_or_create, f"shard/{number}", create)
 
 
 def test_get_or_create_waits_for_no_other_while_descriptors_are_plentiful(node: LocalNode) -> None:
     run_with_few_descriptors(create_side_by_side, node, "asyncio")
+
+
+async def create_beside_open_files(cache: AsyncCache) -> None:
+    async_cache.STALL_S = LIMIT_S
+    for _ in range(DESCRIPTOR_LIMIT * 6 // 10):
+        os.open(os.devnull, os.O_RDONLY)
+    async with anyio.create_task_group() as callers:
+        for number in range(DESCRIPTOR_LIMIT // 3):
+            callers.start_soon(cache.get_or_create, f"shard/{number}", create_file)
+
+
+def test_get_or_create_queues_when_program_holds_most_descriptors(node: LocalNode) -> None:
+    run_with_few_descriptors(create_beside_open_files, node, "asyncio")
 
 
 async def use_all_slots(cache: AsyncCache) -> None:
