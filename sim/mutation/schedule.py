@@ -73,7 +73,7 @@ SCHEDULER_MUTANTS = (
         name="zones-ignored",
         breaks="a file crosses zone boundaries once per child",
         module="gossipcache.schedule.assignments",
-        old=" if self._cluster.zone_of(parent) == zone\n",
+        old=" if self.cluster.zone_of(parent) == zone\n",
         new="\n",
         scenarios=("broadcast-zones",),
     ),
