@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import errno
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 
 import pytest
 from msgspec.structs import replace
@@ -52,6 +53,22 @@ def test_expiring_tasks_exclude_those_that_expire_much_later(sim: SimHarness) ->
     assert catalog.list_expiring_tasks(5000) == [TASK]
     sim.delete()
     assert not catalog.has_expiring_tasks
+
+
+def test_write_in_progress_does_not_count_as_refused(sim: SimHarness) -> None:
+    """A deletion would otherwise warn that a restart undoes it, because another one overlaps."""
+    answers: list[Future[bool]] = []
+    sim.import_bytes(OLD)
+    with ThreadPoolExecutor(1) as pool:
+
+        def ask_during_write(kind: str, *_: object) -> None:
+            if kind == "write" and sim.store.catalog.has_unsaved_changes:
+                answers.append(pool.submit(sim.store.has_refused_writes))
+                wait(answers, timeout=0.05)
+
+        sim.disk.medium.observer = ask_during_write
+        sim.delete()
+    assert {answer.result() for answer in answers} == {False}
 
 
 def test_last_use_never_goes_back_and_is_saved_once(sim: SimHarness) -> None:
