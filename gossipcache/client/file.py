@@ -36,6 +36,12 @@ OFFSET_PAST_END = 2**62
 WRITE_BUFFER_BYTES = 2**20
 MAX_SEND_BYTES = 16 * 2**20
 """A larger write is split, because a timeout limits each wait rather than the whole write."""
+MAX_LOCATED_CHECKS = 8
+"""How many reads of `closed` are traced to their instruction, after each write or flush.
+
+Tracing one for each of many small texts would be slow. Tracing only the first would miss a flush
+that follows an empty text, for which recent versions of Python write nothing.
+"""
 
 _log = logging.getLogger("gossipcache.client")
 
@@ -263,9 +269,8 @@ class EntryWriter(io.BufferedIOBase):
         self._wrapper_count = 0
         self._may_have_pending_text = False
         self._used_at: tuple[str, int] | None = None
-        """The instruction that has last written, or was the first since then to read `closed`."""
-        self._is_check_noted = False
-        """Finding that instruction for each of many small texts would be slow."""
+        """The last instruction that is known to have written, or to have read `closed`."""
+        self._located_checks = 0
         self._is_wrapper_collected = False
         self._is_loss_unreported = False
         self._has_failed = False
@@ -279,10 +284,11 @@ class EntryWriter(io.BufferedIOBase):
     @property
     def closed(self) -> bool:
         """Whether the file is closed. An `io.TextIOWrapper` asks this before it accepts text."""
-        if not self._is_check_noted and self._wrapper_count:
+        if self._located_checks < MAX_LOCATED_CHECKS and self._wrapper_count:
             self._used_at = _locate_caller()
             if self._used_at[0] != "OpenFile.close":  # fsspec asks too, and writes nothing.
-                self._may_have_pending_text = self._is_check_noted = True
+                self._may_have_pending_text = True
+                self._located_checks += 1
         return super().closed
 
     def record_mode(self, mode: int) -> None:
@@ -307,7 +313,7 @@ class EntryWriter(io.BufferedIOBase):
         if super().closed:
             raise ValueError("write to closed file")
         if self._wrapper_count:
-            self._used_at, self._is_check_noted = _locate_caller(), False
+            self._used_at, self._located_checks = _locate_caller(), 0
         view = require_byte_view(buffer)
         if len(self._buffer) + len(view) < WRITE_BUFFER_BYTES:
             self._buffer += view
@@ -323,7 +329,7 @@ class EntryWriter(io.BufferedIOBase):
         # A wrapper that is flushed, detached or closed asks for `closed`, writes its text and calls
         # this, all within one instruction of its caller. A direct call leaves the text where it is.
         if self._used_at == _locate_caller():
-            self._may_have_pending_text = self._is_check_noted = False
+            self._may_have_pending_text, self._located_checks = False, 0
 
     def close(self) -> None:
         """Publish the content, unless an exception is propagating.

@@ -132,7 +132,7 @@ def test_block_publishes_text_when_wrapper_is_still_held(
 
 
 @each_opener
-@pytest.mark.parametrize("flushed", ["file", "wrapper too early", "other wrapper"])
+@pytest.mark.parametrize("flushed", ["file", "file alone", "wrapper too early", "other wrapper"])
 def test_block_publishes_held_text_when_a_flush_has_missed_it(
     daemon: EmbeddedDaemon, open_writer: Callable[[EmbeddedDaemon, str], Any], flushed: str
 ) -> None:
@@ -142,6 +142,9 @@ def test_block_publishes_held_text_when_a_flush_has_missed_it(
         text.write("held")
         if flushed == "file":
             file.write(b"")
+            file.flush()
+        elif flushed == "file alone":
+            assert not file.closed
             file.flush()
         elif flushed == "other wrapper":
             io.TextIOWrapper(file, "ascii").detach()
