@@ -536,3 +536,13 @@ def test_punch_hole_past_eof_does_not_extend_file(disk: Disk, home: PurePath) ->
     file.punch_hole(0, 1)
     assert file.size() == 0
     file.close()
+
+
+def test_owner_probe_leaves_no_file_when_unnamed_files_are_unsupported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "O_TMPFILE", os.O_DIRECTORY)  # This is what an old kernel sees.
+    (tmp_path / "kept").touch()
+    with closing(OsDisk().open_dir(tmp_path)) as directory:
+        assert not directory.is_own_uid(os.geteuid() + 1)
+    assert os.listdir(tmp_path) == ["kept"]

@@ -20,6 +20,7 @@ from gossipcache.daemon.embedded import running_node
 from gossipcache.daemon.listeners import ControlServer
 from gossipcache.errors import HomeInUse, NodeUnreachable, NotPermitted, PartialFailure, UsageError
 from gossipcache.home.directory import Home
+from gossipcache.model.ids import parse_address
 from gossipcache.model.warnings import OPEN_PORT_WARNING
 from gossipcache.protocol.signing import Identity
 from tests.fakes.authority import FakeCluster
@@ -205,6 +206,21 @@ async def test_start_fails_when_no_configured_role_is_granted(tmp_path: Path) ->
     with pytest.raises(NotPermitted, match=r"scheduler.*peer"):
         async with open_node(home.path, settings={"roles": ["scheduler"]}):
             pytest.fail("runs without any role")
+
+
+@pytest.mark.parametrize("is_forgetting", [False, True])
+async def test_invite_hosts_are_kept_unless_members_are_forgotten(
+    tmp_path: Path, is_forgetting: bool
+) -> None:
+    home = Home(tmp_path / "home")
+    home.prepare()
+    credentials = FakeCluster().credentials(Identity(home.ensure_node_key_seed()))
+    home.write_credentials(credentials)
+    home.write_invite_hosts(credentials.cluster_id, [parse_address("localhost:9")])
+    settings = {"listen": "127.0.0.1:0", "forget_members": is_forgetting}
+    async with open_node(home.path, settings=settings):
+        hosts = home.read_invite_hosts(credentials.cluster_id)
+    assert hosts == ([] if is_forgetting else ["dns:localhost:9"])
 
 
 @pytest.mark.slow

@@ -220,6 +220,20 @@ def test_default_home_is_temporary_only_when_nothing_names_the_missing_one(
     assert resolve_home(None).path == Path(expected)
 
 
+def test_stale_control_socket_is_removed_when_home_is_read_only(
+    home: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "access", lambda path, _mode: Path(path).is_relative_to(tmp_path))
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    monkeypatch.setattr(os, "statvfs", lambda _path: SimpleNamespace(f_flag=os.ST_RDONLY))
+    stale = home.prepare_control_path()
+    of_other_home = stale.with_name("other")
+    stale.touch()
+    of_other_home.touch()
+    assert home.prepare_control_path() == stale
+    assert list(stale.parent.iterdir()) == [of_other_home]
+
+
 @pytest.mark.skipif(os.geteuid() != 0, reason="chown requires root")
 def test_control_socket_avoids_directory_owned_by_another_user(
     home: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -224,6 +224,16 @@ def test_compaction_removes_overwritten_entries(monkeypatch: pytest.MonkeyPatch)
     assert dict(open_journal(disk).items()) == dict(log.items())
 
 
+def test_compaction_keeps_entries_that_need_several_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(journal_module, "_IO_CHUNK_BYTES", 1000)
+    disk = SimDisk()
+    log = open_journal(disk)
+    entries = {bytes([number]): bytes([number]) * 300 for number in range(10)}
+    log.write(entries.items())
+    log.compact()
+    assert dict(open_journal(disk).items()) == entries
+
+
 def test_failed_write_keeps_previous_value() -> None:
     disk = SimDisk()
     log = open_journal(disk)

@@ -483,6 +483,18 @@ def test_trailing_slash_gets_the_real_path_and_a_command_that_works(
 
 
 @pytest.mark.slow
+def test_trailing_slash_gets_no_command_that_would_replace_the_home(
+    hosts: FakeHosts, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    source = tmp_path / "dotfiles"
+    source.mkdir()
+    for directory in (source, hosts.a):
+        (directory / ".vimrc").touch()
+    assert main(["send", f"{source}/", "--to", "a:./", "--rsh", hosts.rsh]) == 0
+    assert "--as" not in capsys.readouterr().err
+
+
+@pytest.mark.slow
 def test_as_name_does_not_let_the_output_overlap_the_source(hosts: FakeHosts, model: Path) -> None:
     with pytest.raises(Conflict):
         send(model / "sub", f"a:{model.parent}", as_name="model", delete=True, rsh=hosts.rsh)

@@ -20,6 +20,7 @@ from gossipcache.transfer.download.writer import (
 )
 from gossipcache.transfer.merkle import hash_leaves
 from sim.storage.disk import SimDisk
+from sim.storage.file import SimFile
 from tests.fakes.env import InlineWorkers
 from tests.fakes.manifests import (
     PIECE,
@@ -212,6 +213,20 @@ async def test_zero_pieces_are_recorded_as_present() -> None:
     assert list(await writer.open(build_digest_tree(content), make_reference(signed))) == [1, 2]
     await writer.close(failed=False)
     assert list(harness.blob().have) == [1, 2]
+
+
+async def test_zero_pieces_overwrite_old_bytes_when_holes_are_unsupported(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(SimFile, "punch_hole", lambda *_: False)
+    harness = StoreHarness(SimDisk(), PurePath("/home"))
+    content = b"a" * PIECE + bytes(PIECE) + b"b" * PIECE
+    signed = manifest_for(content)
+    file = harness.disk.open(PurePath("/home/output"), "create")
+    file.write_at(0, b"x" * len(content))
+    writer = PieceWriter(InlineWorkers(), harness.store, signed.manifest.blob, file)
+    await writer.open(build_digest_tree(content), make_reference(signed))
+    assert file.read_at(0, len(content)) == b"x" * PIECE + bytes(PIECE) + b"x" * PIECE
 
 
 async def test_resumed_pieces_are_hashed_before_finalize() -> None:

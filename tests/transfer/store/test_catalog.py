@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from gossipcache.auth.trust import LOOPBACK_CLUSTER
+from gossipcache.transfer.store.catalog import WritableCatalog
 from gossipcache.transfer.store.rows import Deletion
 from tests.fakes.manifests import (
     TASK,
@@ -131,6 +132,17 @@ def test_deferred_change_is_written_before_later_one(sim: SimHarness, operation:
     assert [(item.epoch, item.is_pending) for item in sim.store.catalog.iter_current()] == [
         (7, True)
     ]
+
+
+def test_external_sync_covers_removal_that_journal_has_refused(sim: SimHarness) -> None:
+    sim.import_batch(OLD, "a cid", "other")
+    sim.disk.fail_next("write")
+    sim.delete(OTHER)
+    assert isinstance(sim.store.catalog, WritableCatalog)
+    with sim.store.catalog.sync_externally() as path:
+        sim.disk.sync_all([path])
+    sim.crash()
+    assert sim.store.catalog.list_task_ids() == [TASK]
 
 
 def make_deletion_of(generation: int, *, branch: int = 0, epoch: int = 1) -> Deletion:

@@ -69,7 +69,10 @@ def test_checkpoint_claims_nothing_for_new_version_when_task_is_replaced(sim: Si
     check_invariants(sim)
 
 
-def test_abort_download_forgets_detached_file_and_spares_output(sim: SimHarness) -> None:
+@pytest.mark.parametrize("does_copy_fail", [False, True])
+def test_abort_download_forgets_detached_file_and_spares_output(
+    sim: SimHarness, does_copy_fail: bool
+) -> None:
     sim.disk.medium.supports_reflinks = False
     content = random_content(MIN_DETACHED_LEAVES * PIECE)
     signed = manifest_for(content)
@@ -83,7 +86,12 @@ def test_abort_download_forgets_detached_file_and_spares_output(sim: SimHarness)
     with closing(sim.disk.open(detached_path, "read")) as file:
         sim.disk.link(file, output)
 
-    sim.store.finisher.abort_download(signed.blob_id)
+    if does_copy_fail:
+        sim.disk.fail_next("write", errno.ENOSPC)
+        with pytest.raises(NoSpace):
+            sim.store.finisher.sync_download(signed.blob_id)
+    else:
+        sim.store.finisher.abort_download(signed.blob_id)
 
     assert (sim.blob().state, sim.blob().have.count) == ("partial", 0)
     assert sim.store.finisher.claim_movable_files(signed.blob_id) == {}
