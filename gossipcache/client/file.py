@@ -9,6 +9,7 @@ import os
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -323,12 +324,18 @@ class EntryWriter(io.BufferedIOBase):
         self._size += len(view)
         return len(view)
 
-    def flush(self) -> None:
-        """Do nothing, because the content is published only when the file is closed."""
+    @property
+    def flush(self) -> Callable[[], None]:
+        """A method that does nothing, because the content is published when the file is closed."""
+        return partial(self._flush, _locate_caller())
+
+    def _flush(self, looked_up_at: tuple[str, int]) -> None:
         super().flush()
-        # A wrapper that is flushed, detached or closed asks for `closed`, writes its text and calls
-        # this, all within one instruction of its caller. A direct call leaves the text where it is.
-        if self._used_at == _locate_caller():
+        # A wrapper that is flushed, detached or closed asks for `closed`, writes its text, looks up
+        # `flush` and calls it, all within one instruction of its caller. A direct call leaves the
+        # text where it is. It needs one instruction for the lookup and another for the call, even
+        # if a helper such as a thread pool makes all calls from the same instruction.
+        if self._used_at == looked_up_at == _locate_caller():
             self._may_have_pending_text, self._located_checks = False, 0
 
     def close(self) -> None:

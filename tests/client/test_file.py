@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import gc
 import hashlib
 import io
@@ -11,6 +12,7 @@ import time
 import zipfile
 from array import array
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from itertools import repeat
 from pathlib import Path
@@ -148,6 +150,29 @@ def test_block_publishes_held_text_when_a_flush_has_missed_it(
             file.flush()
         elif flushed == "other wrapper":
             io.TextIOWrapper(file, "ascii").detach()
+    assert daemon.read_all() == {("x", ""): b"held"}
+
+
+@each_opener
+def test_block_publishes_held_text_when_one_helper_makes_every_call(
+    daemon: EmbeddedDaemon, open_writer: Callable[[EmbeddedDaemon, str], Any]
+) -> None:
+    with open_writer(daemon, "x") as file, ThreadPoolExecutor(1) as pool:
+        text = io.TextIOWrapper(file, "ascii")
+        pool.submit(text.write, "held").result()
+        pool.submit(file.flush).result()
+    assert daemon.read_all() == {("x", ""): b"held"}
+
+
+@each_opener
+def test_block_publishes_held_text_when_a_proxy_makes_every_lookup(
+    daemon: EmbeddedDaemon, open_writer: Callable[[EmbeddedDaemon, str], Any]
+) -> None:
+    with open_writer(daemon, "x") as file:
+        text, proxy = io.TextIOWrapper(file, "ascii"), codecs.getwriter("ascii")(file)
+        text.write("held")
+        assert not proxy.closed
+        proxy.flush()
     assert daemon.read_all() == {("x", ""): b"held"}
 
 
