@@ -11,7 +11,6 @@ threads. There are two kinds of slots:
 
 from __future__ import annotations
 
-import io
 import math
 import os
 import resource
@@ -20,7 +19,18 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontext
 from contextvars import ContextVar
 from functools import partial, wraps
 from pathlib import Path, PurePath
-from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeVar, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    AnyStr,
+    Concatenate,
+    Generic,
+    Literal,
+    ParamSpec,
+    Self,
+    TypeVar,
+    overload,
+)
 
 from anyio import (
     CapacityLimiter,
@@ -36,7 +46,7 @@ from anyio.lowlevel import RunVar
 from gossipcache.client.arguments import AnyPath, require_byte_view
 from gossipcache.client.cache import Cache
 from gossipcache.client.deadline import Deadline
-from gossipcache.client.file import WRITE_BUFFER_BYTES, EntryWriter
+from gossipcache.client.file import WRITE_BUFFER_BYTES, EntryWriter, TextEntryWriter
 from gossipcache.errors import UsageError, is_thread_limit, make_thread_limit_error
 from gossipcache.model.results import (
     ClusterEntry,
@@ -67,7 +77,7 @@ STALL_S = 0.5
 """A queue has stalled if no slot has come back for so long."""
 MAX_STALLS = 60
 """After so many stalls we go ahead even if descriptors are scarce. An error beats a hang."""
-_WRITE_HINT = "build the text first, and then await file.write(text.encode())"
+_WRITE_HINT = "build the text first, and then await file.write(text)"
 
 _queues: RunVar[dict[tuple[int, int | None], _SlotQueue]] = RunVar("gossipcache")
 """For each event loop, by the descriptors of a slot and the depth."""
@@ -307,7 +317,7 @@ class AsyncCache:
         publisher: str | None = None,
         version: Version | None = None,
         timeout_s: float | None = None,
-    ) -> AbstractAsyncContextManager[AsyncEntryFile]: ...
+    ) -> AbstractAsyncContextManager[AsyncEntryFile[bytes]]: ...
 
     @overload
     def open(
@@ -322,18 +332,54 @@ class AsyncCache:
         pin: bool = False,
         if_digest: str | None = None,
         timeout_s: float | None = None,
-    ) -> AbstractAsyncContextManager[AsyncEntryFile]: ...
+    ) -> AbstractAsyncContextManager[AsyncEntryFile[bytes]]: ...
+
+    @overload
+    def open(
+        self,
+        name: str,
+        mode: Literal["r", "rt"],
+        *,
+        tag: str = "",
+        encoding: str | None = None,
+        errors: str | None = None,
+        newline: str | None = None,
+        path: str | PurePath | None = None,
+        whole: bool = True,
+        digest: str | None = None,
+        publisher: str | None = None,
+        version: Version | None = None,
+        timeout_s: float | None = None,
+    ) -> AbstractAsyncContextManager[AsyncEntryFile[str]]: ...
+
+    @overload
+    def open(
+        self,
+        name: str,
+        mode: Literal["w", "wt", "x", "xt"],
+        *,
+        tag: str = "",
+        encoding: str | None = None,
+        errors: str | None = None,
+        newline: str | None = None,
+        ttl_s: float | None = None,
+        copies: int | None = None,
+        no_wait: bool = False,
+        pin: bool = False,
+        if_digest: str | None = None,
+        timeout_s: float | None = None,
+    ) -> AbstractAsyncContextManager[AsyncEntryFile[str]]: ...
 
     @asynccontextmanager
     async def open(
         self,
         name: str,
-        mode: Literal["rb", "wb", "xb"] = "rb",
+        mode: Any = "rb",
         *,
         tag: str = "",
         timeout_s: float | None = None,
         **options: Any,
-    ) -> AsyncIterator[AsyncEntryFile]:
+    ) -> AsyncIterator[AsyncEntryFile[Any]]:
         """Open an entry for the duration of an `async with` block; see `Cache.open`.
 
         A write that is cancelled or not awaited publishes nothing. The file is unusable after a
@@ -344,7 +390,7 @@ class AsyncCache:
             file = await _call_in_thread(
                 cache, lambda: cache.open(name, mode, tag=tag, timeout_s=timeout_s, **options)
             )
-        async_file = AsyncEntryFile(cache, file, timeout_s)
+        async_file = AsyncEntryFile[Any](cache, file, timeout_s)
         try:
             yield async_file
             if async_file._unawaited_write_count:  # As after `json.dump(value, file)`.
@@ -352,7 +398,7 @@ class AsyncCache:
             async with _hold_slot(timeout_s):
                 await _call_in_thread(cache, lambda: file.__exit__(None, None, None))
         finally:
-            if isinstance(file, EntryWriter):
+            if isinstance(file, EntryWriter | TextEntryWriter):
                 file.discard()
             await async_file._slot.aclose()
 
@@ -367,34 +413,36 @@ class AsyncCache:
         return await _call_in_thread(cache, partial(work, cache))
 
 
-class AsyncEntryFile:
-    """The binary file that `AsyncCache.open` yields."""
+class AsyncEntryFile(Generic[AnyStr]):
+    """The binary or text file that `AsyncCache.open` yields."""
 
-    def __init__(self, cache: Cache, file: io.BufferedIOBase, timeout_s: float | None) -> None:
+    def __init__(self, cache: Cache, file: Any, timeout_s: float | None) -> None:
         self._cache, self._file, self._timeout_s = cache, file, timeout_s
         self._slot = AsyncExitStack()
         """Holds the slot of a large write until the block ends."""
+        self._has_slot = False
         self._unawaited_write_count = 0
 
     @property
     def result(self) -> ImportResult | None:
         """The entry that a written file was published as, once the block has exited."""
-        return self._file.result if isinstance(self._file, EntryWriter) else None
+        return self._file.result if isinstance(self._file, EntryWriter | TextEntryWriter) else None
 
-    async def read(self, count: int = -1) -> bytes:
-        """Read up to `count` bytes, or the rest of the file."""
+    async def read(self, count: int = -1) -> AnyStr:
+        """Read up to `count` bytes or characters, or the rest of the file."""
         async with _hold_slot(self._timeout_s):
             return await _call_in_thread(self._cache, partial(self._file.read, count))
 
-    def write(self, data: ReadableBuffer) -> Coroutine[Any, Any, int]:
-        """Append all of `data`, and return its size in bytes. This must be awaited."""
+    def write(self, data: ReadableBuffer | str) -> Coroutine[Any, Any, int]:
+        """Append all of `data`, and return its size in bytes or characters. This must be awaited."""
         self._unawaited_write_count += 1
         return self._write(data)
 
-    async def _write(self, data: ReadableBuffer) -> int:
+    async def _write(self, data: ReadableBuffer | str) -> int:
         self._unawaited_write_count -= 1
         # A writer connects when its buffer is full, and stays connected.
-        if 0 < WRITE_BUFFER_BYTES - self._file.tell() <= len(require_byte_view(data)):
+        if not self._has_slot and self._may_fill_buffer(data):
+            self._has_slot = True
             slot = _hold_connection_slot(self._timeout_s, CALL_DESCRIPTORS)
             try:
                 await self._slot.enter_async_context(slot)
@@ -402,6 +450,11 @@ class AsyncEntryFile:
                 self._cache._abort_calls()  # The file must not be published without `data`.
                 raise
         return await _call_in_thread(self._cache, partial(self._file.write, data))
+
+    def _may_fill_buffer(self, data: Any) -> bool:
+        if isinstance(self._file, TextEntryWriter):  # A character takes up to four bytes.
+            return self._file.buffer.tell() + 4 * len(data) >= WRITE_BUFFER_BYTES
+        return bool(self._file.tell() + len(require_byte_view(data)) >= WRITE_BUFFER_BYTES)
 
     async def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
         """Change the position of a file that is open for reading, and return the new one."""

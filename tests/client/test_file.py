@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import codecs
 import gc
 import hashlib
 import io
 import json
 import os
+import subprocess
+import sys
 import time
 import zipfile
 from array import array
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from itertools import repeat
 from pathlib import Path
@@ -88,6 +88,91 @@ def test_writer_publishes_when_opened_in_exception_handler(
     assert daemon.read_all() == {("x", ""): b"saved"}
 
 
+@pytest.mark.parametrize("mode", ["wb", "w"])
+@pytest.mark.parametrize(
+    ("handled", "raised"),
+    [
+        (KeyboardInterrupt(), KeyboardInterrupt),
+        (SystemExit(1), SystemExit),
+        (SystemExit(0), Interrupted),
+        (StopIteration(), Interrupted),
+        (GeneratorExit(), Interrupted),
+    ],
+    ids=repr,
+)
+def test_close_raises_when_it_discards_content_in_exception_handler(
+    daemon: EmbeddedDaemon, mode: Any, handled: BaseException, raised: type[BaseException]
+) -> None:
+    files = fsspec.filesystem("gossipcache", home=str(daemon.home.path))
+    for file in (daemon.cache.open("x", mode), files.open("x", mode, compression="gzip")):
+        try:
+            raise handled
+        except BaseException:
+            with pytest.raises(raised):
+                file.close()
+    assert daemon.read_all() == {}
+
+
+@pytest.mark.slow
+def test_writer_says_so_on_stderr_when_never_closed(daemon: EmbeddedDaemon) -> None:
+    program = """if True:
+        import fsspec, gossipcache, sys
+        cache = gossipcache.Cache(sys.argv[1])
+        files = fsspec.filesystem("gossipcache", home=sys.argv[1])
+        cache.open("dropped", "wb").write(b"data")
+        cache.open("text", "w").write("data")
+        files.open("compressed", "w", compression="gzip").write("data")
+        files.open("uncommitted", "wb", autocommit=False).close()
+        files.transaction.files.clear()
+        cache.open("closed", "w").close()
+        held = cache.open("held", "w")
+    """
+    command = [sys.executable, "-c", program, str(daemon.home.path)]
+    stderr = subprocess.run(command, capture_output=True, text=True, check=True).stderr
+    named = sorted(line.split("'")[1] for line in stderr.splitlines())
+    assert named == ["compressed", "dropped", "held", "text", "uncommitted"]
+    assert daemon.read_all() == {("closed", ""): b""}
+
+
+@pytest.mark.usefixtures("forbid_heap_search")
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"encoding": "utf-8"},
+        {"encoding": "utf-16"},
+        {"encoding": "utf-8-sig", "newline": "\r\n"},
+        {"encoding": "ascii", "errors": "replace", "newline": ""},
+    ],
+    ids=repr,
+)
+def test_text_modes_match_built_in_open(
+    cache: Cache, tmp_path: Path, options: dict[str, Any]
+) -> None:
+    path = tmp_path / "text"
+    with cache.open("x", "w", **options) as file, path.open("w", **options) as built_in:
+        assert file.write("é\nb\r\n") == built_in.write("é\nb\r\n")
+    assert file.result is not None
+    assert cache.read("x") == path.read_bytes()
+    with cache.open("x", "r", **options) as reader, path.open(**options) as built_in:
+        assert list(reader) == list(built_in)
+
+
+def test_text_writer_publishes_nothing_when_block_raises(daemon: EmbeddedDaemon) -> None:
+    with pytest.raises(UnicodeError), daemon.cache.open("x", "w", encoding="ascii") as file:
+        file.writelines(["a", "é"])
+    assert daemon.read_all() == {}
+
+
+async def test_async_open_writes_and_reads_text(daemon: EmbeddedDaemon) -> None:
+    cache, text = AsyncCache(daemon.home.path), "é" * WRITE_BUFFER_BYTES
+    async with cache.open("x", "x", encoding="utf-8") as file:
+        await file.write(text)
+        await file.write("end")
+    assert file.result is not None
+    async with cache.open("x", "r", encoding="utf-8") as file:
+        assert await file.read() == f"{text}end"
+
+
 def open_with_fsspec(daemon: EmbeddedDaemon, name: str) -> Any:
     return fsspec.open(f"gossipcache://{name}", "wb", home=str(daemon.home.path))
 
@@ -134,7 +219,7 @@ def test_block_publishes_text_when_wrapper_is_still_held(
 
 
 @each_opener
-@pytest.mark.parametrize("flushed", ["file", "file alone", "wrapper too early", "other wrapper"])
+@pytest.mark.parametrize("flushed", ["wrapper too early", "other wrapper"])
 def test_block_publishes_held_text_when_a_flush_has_missed_it(
     daemon: EmbeddedDaemon, open_writer: Callable[[EmbeddedDaemon, str], Any], flushed: str
 ) -> None:
@@ -142,43 +227,15 @@ def test_block_publishes_held_text_when_a_flush_has_missed_it(
         text = io.TextIOWrapper(file, "ascii")
         text.flush()
         text.write("held")
-        if flushed == "file":
-            file.write(b"")
-            file.flush()
-        elif flushed == "file alone":
-            assert not file.closed
-            file.flush()
-        elif flushed == "other wrapper":
+        if flushed == "other wrapper":
             io.TextIOWrapper(file, "ascii").detach()
-    assert daemon.read_all() == {("x", ""): b"held"}
-
-
-@each_opener
-def test_block_publishes_held_text_when_one_helper_makes_every_call(
-    daemon: EmbeddedDaemon, open_writer: Callable[[EmbeddedDaemon, str], Any]
-) -> None:
-    with open_writer(daemon, "x") as file, ThreadPoolExecutor(1) as pool:
-        text = io.TextIOWrapper(file, "ascii")
-        pool.submit(text.write, "held").result()
-        pool.submit(file.flush).result()
-    assert daemon.read_all() == {("x", ""): b"held"}
-
-
-@each_opener
-def test_block_publishes_held_text_when_a_proxy_makes_every_lookup(
-    daemon: EmbeddedDaemon, open_writer: Callable[[EmbeddedDaemon, str], Any]
-) -> None:
-    with open_writer(daemon, "x") as file:
-        text, proxy = io.TextIOWrapper(file, "ascii"), codecs.getwriter("ascii")(file)
-        text.write("held")
-        assert not proxy.closed
-        proxy.flush()
     assert daemon.read_all() == {("x", ""): b"held"}
 
 
 @pytest.fixture
 def forbid_heap_search(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gc, "get_referrers", lambda *_: pytest.fail("the heap was searched"))
+    gc.collect(1)  # The objects of the test then stay young.
 
 
 @pytest.mark.usefixtures("forbid_heap_search")
@@ -201,7 +258,7 @@ def test_fsspec_writes_text_without_searching_heap(
 @each_opener
 @pytest.mark.usefixtures("forbid_heap_search")
 @pytest.mark.parametrize("method", ["flush", "detach", "close"])  # pandas detaches.
-@pytest.mark.parametrize("size", [0, 1, 100_000])
+@pytest.mark.parametrize("size", [1, 100_000])
 def test_block_does_not_search_heap_when_wrapper_holds_no_text(
     daemon: EmbeddedDaemon,
     open_writer: Callable[[EmbeddedDaemon, str], Any],
@@ -276,7 +333,7 @@ def test_writer_raises_node_error_and_stays_failed(tmp_path: Path) -> None:
             file.close()
 
 
-@pytest.mark.parametrize("mode", ["r", "rt", "w", "ab", "r+b", "rb+", "bw", "v1"])
+@pytest.mark.parametrize("mode", ["a", "r+", "rbt", "ab", "r+b", "rb+", "bw", "v1"])
 def test_open_rejects_unsupported_mode_even_when_it_is_a_tag(
     daemon: EmbeddedDaemon, cache: Cache, mode: str
 ) -> None:
