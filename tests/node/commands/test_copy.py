@@ -356,3 +356,26 @@ def test_copy_by_peer_does_not_count_as_import_of_trusted_holder() -> None:
         assert not get_current(world, "n0", "jobs/copy").is_imported
 
     run_in_cluster(test, nodes=1, peers=1, prefixes=["jobs/"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("retention", "target", "expected"),
+    [
+        ("cache", "releases/app", ("keep", False)),
+        ("cache", "build-cache/other", ("cache", True)),
+        ("keep", "releases/app", ("keep", True)),
+    ],
+)
+def test_move_keeps_file_disposable_only_inside_build_cache(
+    retention: str, target: str, expected: tuple[str, bool]
+) -> None:
+    async def test(world: SimCluster) -> None:
+        await world.import_content("n0", "build-cache/app", 100, retention=retention, ttl_s=1000.0)
+        request = CopyRequest(query("build-cache/app"), target, move=True)
+        await world.run_on_node("n1", lambda node: node.copy(request))
+
+        manifest = (await world.node("n1").resolve(query(target))).manifest
+        assert (manifest.retention, manifest.expires_at is not None) == expected
+
+    run_in_cluster(test, nodes=2)
