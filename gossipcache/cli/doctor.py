@@ -33,7 +33,8 @@ from gossipcache.errors import (
 )
 from gossipcache.home.directory import Home
 from gossipcache.home.settings import check_network_settings
-from gossipcache.model.ids import parse_address
+from gossipcache.model.hints import format_command
+from gossipcache.model.ids import format_task_name, list_parent_names, parse_address
 from gossipcache.model.results import NodeStatus, ProbedNode
 from gossipcache.model.units import format_size, format_time
 from gossipcache.protocol.builds import find_incompatible_members, find_other_builds
@@ -145,6 +146,7 @@ def run_checks(home: Home) -> Iterator[DoctorFinding]:
         if not is_disk_hung:
             yield _run_check("round trip", _check_import_and_export, client)
         yield from _convert_errors_to_findings("cluster", _check_cluster(client))
+        yield from _convert_errors_to_findings("names", _check_names(client))
         yield from _convert_errors_to_findings("members", _check_members(client))
         yield from _convert_errors_to_findings("reach", _check_inbound_connectivity(client))
         yield from _convert_errors_to_findings("clocks", _check_clocks(client))
@@ -283,6 +285,25 @@ def _check_cluster(client: ControlClient) -> Iterator[DoctorFinding]:
     if overview.degraded is not False:
         hint = "run 'gossipcache members' to check for offline machines"
         yield DoctorFinding("records", False, format_record_health(overview), hint)
+
+
+def _check_names(client: ControlClient) -> Iterator[DoctorFinding]:
+    """Warn of each name that lies inside a directory, and so hides the file at that path."""
+    directories = set[tuple[str, str]]()
+    for page in client.iter_cluster_task_pages():
+        for entry in page.entries:  # They are sorted, so a directory precedes the names inside it.
+            parents = list_parent_names(entry.name) if directories else []
+            enclosing = [name for name in parents if (name, entry.tag) in directories]
+            if enclosing:
+                yield DoctorFinding(
+                    f"name {format_task_name(entry.name, entry.tag)}",
+                    True,
+                    f"it hides that path in the directory {enclosing[0]!r}",
+                    "move it out of the directory, or run"
+                    f" {format_command('delete', entry.name, tag=entry.tag)}",
+                )
+            if entry.kind == "tree":
+                directories.add((entry.name, entry.tag))
 
 
 def _check_members(client: ControlClient) -> Iterator[DoctorFinding]:

@@ -16,6 +16,7 @@ from gossipcache.model.results import ClockOffset
 from gossipcache.requests import StatusRequest
 from tests.cli.conftest import RunCli
 from tests.embedded import DOWNLOADED_BYTES, EmbeddedDaemon
+from tests.fakes.nesting import allow_nested_names
 
 
 def test_doctor_suggests_node_start_when_node_is_stopped(run: RunCli, home: Home) -> None:
@@ -136,3 +137,26 @@ def test_doctor_connects_to_each_seed(run: RunCli, home: Home) -> None:
         checks = {item["check"]: item for item in run("--json", "doctor").json["checks"]}
     assert checks[f"seed {reachable}"]["ok"]
     assert not checks[f"seed {gone}"]["ok"]
+
+
+@pytest.mark.slow
+def test_doctor_lists_names_that_hide_files(
+    run: RunCli, daemon: EmbeddedDaemon, tmp_path: Path
+) -> None:
+    def list_warnings() -> list[dict[str, str]]:
+        checks = run("--json", "doctor").json["checks"]
+        return [check for check in checks if check["check"].startswith("name ")]
+
+    (tmp_path / "model").mkdir()
+    (tmp_path / "model/config").write_bytes(b"first")
+    assert run("import", str(tmp_path / "model")).code == 0
+    with allow_nested_names():
+        for name, tag in [("model/config", ""), ("model/config", "v1"), ("model-2/config", "")]:
+            assert run("import", "-i", name, "-t", tag, str(tmp_path / "model/config")).code == 0
+
+    (warning,) = list_warnings()
+
+    assert warning["check"] == "name 'model/config'"
+    assert warning["hint"].endswith(" delete model/config'")
+    assert run("delete", "model/config").code == 0
+    assert list_warnings() == []

@@ -5,13 +5,16 @@ from __future__ import annotations
 import io
 import os
 import tarfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from gossipcache.client.fsspec import CacheFileSystem
 from gossipcache.errors import EntryNotFound, IntegrityError, UsageError
+from gossipcache.testing import cluster
+from tests.fakes.nesting import allow_nested_names
 from tests.gateway.conftest import GatewayClient
 from tests.gateway.s3.test_api import xml_texts
 
@@ -27,6 +30,15 @@ def write_files(root: Path, files: dict[str, bytes]) -> Path:
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_bytes(data)
     return root
+
+
+@pytest.fixture(scope="module")
+def gateways() -> Iterator[Gateways]:
+    """Yield clients for two gateways, whose nodes let names hide files."""
+    with ExitStack() as stack:
+        with allow_nested_names():
+            one, two = stack.enter_context(cluster(2, {"gateway.listen": "127.0.0.1:0"}))
+        yield GatewayClient(one), GatewayClient(two)
 
 
 @pytest.fixture(scope="module")

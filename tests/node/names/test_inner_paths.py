@@ -50,8 +50,8 @@ def test_resolve_looks_up_parents_together_and_only_after_miss() -> None:
             return [len(request.task_ids) for request in requests]
 
         await import_directory(world)
-        await world.import_content("n0", "set/a/b/name", 10)
-        assert await count_names_per_lookup("set/a/b/name") == [1]
+        await world.import_content("n0", "folder/a/b/name", 10)
+        assert await count_names_per_lookup("folder/a/b/name") == [1]
         assert await count_names_per_lookup(PATH) == [1, 5, 1]
         assert await count_names_per_lookup("missing", exists=False) == [1]
         assert await count_names_per_lookup("no/such/file", exists=False) == [1, 3]
