@@ -27,7 +27,7 @@ def select_settings(home: Home) -> dict[str, str]:
         if without_login:
             selected[key] = ",".join(without_login)
     listen = current.get(LISTEN_KEY)
-    # Without its tokens, the gateway would be open to every user of the host.
+    # Without its tokens, the gateway would admit clients that this one refuses.
     if listen and parse_address(listen).is_loopback and not current["gateway.tokens"]:
         selected[LISTEN_KEY] = listen
     return selected

@@ -198,12 +198,17 @@ def _listen_unix(path: Path, mode: int) -> trio.SocketListener:
 
 
 async def serve_gateway(
-    node: Node, api: ControlApi, *, task_status: trio.TaskStatus[Address]
+    node: Node,
+    api: ControlApi,
+    shared: Path | None = None,
+    *,
+    task_status: trio.TaskStatus[Address],
 ) -> None:
     """Serve the gateway and the web console until cancelled.
 
-    Reports the bound address through `task_status`. Raises `UsageError` if the address, the token
-    file or the certificate is unusable.
+    `shared` is the path of the shared socket, whose users may read without a token. Reports the
+    bound address through `task_status`. Raises `UsageError` if the address, the token file or the
+    certificate is unusable.
     """
     # Most nodes have no gateway, and start faster without these modules.
     from gossipcache.daemon.console import Console
@@ -215,7 +220,7 @@ async def serve_gateway(
     tls = load_tls_context(config.cert, config.key)
     listener, address = await _listen_tcp(config.listen, "--gateway")
     console = {"ui": partial(Console, api)}
-    gateway = Gateway(node, address, load_tokens, console)
+    gateway = Gateway(node, address, load_tokens, console, shared)
     async with trio.open_nursery() as nursery:
         await nursery.start(gateway.run)
         max_connections = _limit_connections(MAX_GATEWAY_CONNECTIONS)

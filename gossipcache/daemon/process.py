@@ -167,7 +167,6 @@ async def _serve_until_stopped(
 ) -> None:
     stopping, serving, draining = trio.Event(), trio.Event(), trio.Event()
     drain_timeout_s = settings["drain_timeout_s"]
-    # Without credentials, the port would admit every local user.
     networked = settings.has_cluster_address or is_present(home.credentials_path)
 
     def on_signal(signum: int) -> None:
@@ -194,16 +193,16 @@ async def _serve_until_stopped(
             trio.open_nursery() as nursery,
         ):
             control = ControlServer(home, node, stopping.set, limits)
+            shared = Path(settings["shared_socket"]) if settings["shared_socket"] else None
             gateway_address = None
             if node.config.gateway.listen is not None:
-                gateway_address = await nursery.start(serve_gateway, node, control.api)
+                gateway_address = await nursery.start(serve_gateway, node, control.api, shared)
             metrics_address = None
             if settings["metrics"] is not None:
                 serve = partial(control.serve_metrics, settings["metrics"])
                 metrics_address = await nursery.start(serve)
             # This listener comes last, because `node ready` takes an answer to mean that all run.
-            shared = settings["shared_socket"]
-            await nursery.start(control.serve, shared and Path(shared))
+            await nursery.start(control.serve, shared)
             ready = _format_ready_line(
                 node=node.node_id.hex(),
                 name=node.status().name,

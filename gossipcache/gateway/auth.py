@@ -1,9 +1,9 @@
 """Authenticate and authorize gateway requests.
 
-Without a token file, the gateway listens only on loopback. Every local user may read, but only the
-node's user and root may write. With a token file, every request needs a token, even on loopback. A
-missing or empty file is an error and never grants access. Cross-site browser requests are rejected
-in both modes, except for presigned S3 URLs that a token has signed.
+Without a token file, the gateway listens only on loopback. The node's user and root may read and
+write, and the users of its shared socket may read. With a token file, every request needs a token,
+even on loopback. A missing or empty file is an error and never grants access. Cross-site browser
+requests are rejected in both modes, except for presigned S3 URLs that a token has signed.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from math import inf
+from pathlib import PurePath
 from typing import Literal, get_args
 
 from gossipcache.errors import NotPermitted, Unauthenticated
@@ -41,7 +42,7 @@ class Token:
 
 
 ANONYMOUS = Token("write")
-"""The token of every client of a gateway that has no token file. See `check_may_write`."""
+"""The token of every client of a gateway that has no token file. See `AccessPolicy`."""
 
 current_token: ContextVar[Token] = ContextVar("token", default=ANONYMOUS)
 """The token of the request that is being handled."""
@@ -50,13 +51,23 @@ current_token: ContextVar[Token] = ContextVar("token", default=ANONYMOUS)
 class AccessPolicy:
     """The access rules for the gateway that listens on `address`.
 
-    `tokens` is None if the gateway does not require authentication.
+    `tokens` is None if the gateway does not require authentication. Reading is then open to the
+    users of `shared_socket`, or to every local user if `is_world_readable`.
     """
 
-    def __init__(self, tokens: Sequence[Token] | None, address: Address) -> None:
+    def __init__(
+        self,
+        tokens: Sequence[Token] | None,
+        address: Address,
+        *,
+        shared_socket: PurePath | None = None,
+        is_world_readable: bool = False,
+    ) -> None:
         self.tokens = tokens
         """Public because S3 signatures use the tokens as secret keys."""
         self._address = address
+        self._shared_socket = shared_socket
+        self._is_world_readable = is_world_readable
 
     def reject_cross_site_request(self, request: HttpRequest, *, allow_links: bool = False) -> None:
         """Raise `NotPermitted` if the request may be a cross-site request from a browser."""
@@ -64,6 +75,23 @@ class AccessPolicy:
         if self.tokens is None:
             check_host(request, self._address)
         check_same_origin(request, allow_links=allow_links)
+
+    async def check_may_read(self, exchange: Exchange) -> None:
+        """Raise `NotPermitted` if the gateway has no tokens, and the client's user may not read."""
+        if self.tokens is not None or self._is_world_readable:
+            return
+        hint = (
+            "have the node's user run 'gossipcache node restart --gateway-tokens FILE', and use a"
+            " token; or, to let every local user read,"
+            " 'gossipcache config set gateway.world_readable true' and 'gossipcache node restart'"
+        )
+        if _is_proxied(exchange.request):
+            raise NotPermitted("cannot read through a proxy: the gateway has no tokens", hint)
+        if await exchange.is_from_own_user_or_root():
+            return
+        if self._shared_socket and await exchange.may_client_connect_to(self._shared_socket):
+            return
+        raise NotPermitted("cannot read: without tokens, only the node's own users may read", hint)
 
     async def check_may_write(self, exchange: Exchange, token: Token) -> None:
         """Raise `NotPermitted` unless the client, which has presented `token`, may write."""
@@ -77,8 +105,7 @@ class AccessPolicy:
             "run 'gossipcache node restart --gateway-tokens FILE' on the gateway's machine, and use"
             " a token with write access"
         )
-        # The socket table shows the user who runs a proxy, and not the proxy's client.
-        if any(name.startswith(_PROXY_HEADER_PREFIXES) for name in exchange.request.headers):
+        if _is_proxied(exchange.request):
             raise NotPermitted("cannot write through a proxy: the gateway has no tokens", hint)
         if not await exchange.is_from_own_user_or_root():
             raise NotPermitted(
@@ -130,6 +157,11 @@ def require_authenticated(token: Token | None) -> Token:
     if token is None:
         raise Unauthenticated("missing, invalid or expired token", "pass a token as the password")
     return token
+
+
+def _is_proxied(request: HttpRequest) -> bool:
+    """Return whether the socket table would show the user of a proxy, and not of its client."""
+    return any(name.startswith(_PROXY_HEADER_PREFIXES) for name in request.headers)
 
 
 def _parse_basic_password(credentials: str) -> str:

@@ -1,7 +1,7 @@
 """The HTTP/1.1 server behind the control API and the gateway, built on Trio and h11.
 
 Start with `server`, which accepts connections, and `exchange`, which is what a handler sees.
-`connection` and `body` do the socket I/O, and `socket_table` identifies local TCP clients.
+`connection` and `body` do the socket I/O.
 `ranges`, `ndjson` and `cross_site` are helpers for handlers.
 
 On a Unix socket, requests and responses can carry file descriptors (SCM_RIGHTS, see unix(7)). The

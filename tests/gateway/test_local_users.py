@@ -1,4 +1,4 @@
-"""Tests that a gateway without tokens accepts writes only from the node's user and from root."""
+"""Tests that a gateway without tokens serves only the users of its node."""
 
 from __future__ import annotations
 
@@ -7,21 +7,22 @@ import json
 import os
 import socket
 import struct
-from collections.abc import Iterator, Mapping
-from contextlib import closing, contextmanager
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 
 import pytest
 import trio
 
-from gossipcache.errors import GossipcacheError
-from gossipcache.httpd import connection, socket_table
+from gossipcache.errors import GossipcacheError, NotPermitted
+from gossipcache.gateway.auth import AccessPolicy
+from gossipcache.httpd import connection
 from gossipcache.httpd.exchange import Exchange
 from gossipcache.httpd.server import HttpServer
-from gossipcache.httpd.socket_table import find_socket_owner
 from gossipcache.model.ids import Address
 from gossipcache.protocol.index import compute_sha256_cid
+from gossipcache.testing import cluster
 from tests.gateway.conftest import LIMIT_S, WRITE_TOKEN, GatewayClient
 from tests.gateway.test_auth import bearer
 
@@ -38,14 +39,18 @@ WRITES = [
     ("POST", "/ui/api/entries?name=shared/file&replace=true"),
     ("DELETE", "/ui/api/entries/shared%2Ffile"),
 ]
+PROXY_HEADERS = ["Forwarded", "Via", "X-Forwarded-For", "X-Forwarded-Proto", "X-Real-IP"]
 
 requires_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user")
 
 
 @pytest.fixture(scope="module")
-def gateway(gateways: Gateways) -> GatewayClient:
-    assert gateways[0]("PUT", "/cache/shared/file", b"genuine").status == 201
-    return gateways[0]
+def gateway() -> Iterator[GatewayClient]:
+    """Yield a gateway that every local user may read."""
+    with cluster(1, {"gateway.listen": "127.0.0.1:0", "gateway.world_readable": True}) as (node,):
+        client = GatewayClient(node)
+        assert client("PUT", "/cache/shared/file", b"genuine").status == 201
+        yield client
 
 
 def request_as_other_user(
@@ -89,80 +94,45 @@ def test_write_succeeds_when_other_user_behind_proxy_has_token(
     assert request_as_other_user(token_gateway, "PUT", "/cache/file", b"", headers)[0] == 201
 
 
-@pytest.mark.parametrize(
-    "header", ["Forwarded", "Via", "X-Forwarded-For", "X-Forwarded-Proto", "X-Real-IP"]
-)
+@pytest.mark.parametrize("header", PROXY_HEADERS)
+def test_read_is_refused_when_it_comes_through_proxy(gateways: Gateways, header: str) -> None:
+    assert gateways[0]("GET", "/cache/").status != 403
+    assert gateways[0]("GET", "/cache/", headers={header: "127.0.0.1"}).status == 403
+
+
+def test_read_is_refused_when_client_is_unknown(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    async def find_nobody(_local: Address, _remote: Address) -> None:
+        return None
+
+    async def check(exchange: Exchange) -> bool:
+        policy = AccessPolicy(None, Address("127.0.0.1", 0), shared_socket=tmp_path)
+        with pytest.raises(NotPermitted):
+            await policy.check_may_read(exchange)
+        return True
+
+    monkeypatch.setattr(connection, "find_socket_owner", find_nobody)
+    with socket.socket() as client:
+        assert trio.run(ask_server_about, client, check)
+
+
+@pytest.mark.parametrize("header", PROXY_HEADERS)
 def test_write_is_refused_when_it_comes_through_proxy(gateway: GatewayClient, header: str) -> None:
     headers = {header: "127.0.0.1"}
     assert gateway("PUT", "/cache/shared/file", b"forged", headers).status == 403
     assert gateway("GET", "/cache/shared/file", headers=headers).body == b"genuine"
 
 
-@contextmanager
-def connect(server_host: str, client_host: str) -> Iterator[tuple[socket.socket, Address, Address]]:
-    """Yield a client's socket, and then its address and the server's, as the server sees them."""
-
-    def get_family(host: str) -> socket.AddressFamily:
-        return socket.AF_INET6 if ":" in host else socket.AF_INET
-
-    with (
-        socket.socket(get_family(server_host)) as listener,
-        socket.socket(get_family(client_host)) as client,
-    ):
-        listener.bind((server_host, 0))
-        listener.listen()
-        client.connect((client_host, listener.getsockname()[1]))
-        server, peer = listener.accept()
-        with server:
-            yield client, Address(*peer[:2]), Address(*server.getsockname()[:2])
-
-
-@pytest.mark.parametrize(
-    ("server_host", "client_host"),
-    [
-        ("127.0.0.1", "127.0.0.1"),
-        ("127.0.0.2", "127.0.0.2"),
-        ("127.0.0.1", "::ffff:127.0.0.1"),
-        ("::ffff:127.0.0.1", "127.0.0.1"),
-        ("::1", "::1"),
-    ],
-)
-def test_find_socket_owner_matches_both_endpoints(server_host: str, client_host: str) -> None:
-    with connect(server_host, client_host) as (_, local, remote):
-        assert find_socket_owner(local, remote) == os.geteuid()
-        assert find_socket_owner(Address("127.0.0.3", local.port), remote) is None
-        assert find_socket_owner(local, Address("127.0.0.3", remote.port)) is None
-        assert find_socket_owner(local, Address(remote.host, 1)) is None
-
-
-def test_find_socket_owner_finds_nobody_when_client_has_closed_socket() -> None:
-    with connect("127.0.0.1", "127.0.0.1") as (client, local, remote):
-        client.close()
-        assert find_socket_owner(local, remote) is None
-
-
-def test_find_socket_owner_finds_nobody_when_table_is_unreadable(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    monkeypatch.setattr(socket_table, "TABLE_DIRECTORY", tmp_path)
-    with connect("127.0.0.1", "127.0.0.1") as (_, local, remote):
-        assert find_socket_owner(local, remote) is None
-
-
-def test_find_socket_owner_finds_nobody_when_socket_closes_while_row_is_printed(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    torn_rows = iter([socket_table._Row(uid=0, inode=1)])
-    monkeypatch.setattr(socket_table, "_search_table", lambda *_: next(torn_rows, None))
-    assert find_socket_owner(Address("127.0.0.1", 1), Address("127.0.0.1", 2)) is None
-
-
-async def ask_server_about(client: socket.socket) -> bool:
-    """Send a request, and return whether the server takes the client for its own user or root."""
+async def ask_server_about(
+    client: socket.socket,
+    question: Callable[[Exchange], Awaitable[bool]] = Exchange.is_from_own_user_or_root,
+) -> bool:
+    """Send a request, and return the server's answer to `question`."""
     sender, receiver = trio.open_memory_channel[bool](1)
 
     async def answer(exchange: Exchange) -> None:
-        sender.send_nowait(await exchange.is_from_own_user_or_root())
+        sender.send_nowait(await question(exchange))
 
     async def fail(_exchange: Exchange, error: GossipcacheError) -> None:
         raise error
@@ -191,7 +161,7 @@ async def test_server_accepts_own_user_and_root_when_it_is_not_root(
 async def test_server_refuses_client_when_root_reuses_its_port(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def reset_and_find_root(_local: Address, _remote: Address) -> int:
+    async def reset_and_find_root(_local: Address, _remote: Address) -> int:
         client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         client.close()
         return 0
