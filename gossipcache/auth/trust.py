@@ -65,7 +65,7 @@ _ED25519_SPKI_PREFIX = bytes.fromhex("302a300506032b6570032100")
 class ClusterIdentity:
     """A cluster's 8-byte ID and public root key.
 
-    If there is no root key, any node on this machine may join.
+    If there is no root key, any node of the same user on this machine may join.
     """
 
     cluster_id: bytes
@@ -388,8 +388,8 @@ def issue_signing_certificate(root: Identity, signing_key: Identity) -> str:
 def loopback_credentials(node: Identity) -> Credentials:
     """Issue credentials for a standalone node.
 
-    The root and signing keys are well known, so any local user can connect. Using certificates
-    anyway lets standalone nodes share the connection code of real clusters.
+    The root and signing keys are well known, so it is `OwnUserNetwork` that keeps other users out.
+    Using certificates anyway lets standalone nodes share the connection code of real clusters.
     """
     root, signing_key = (Identity(name.ljust(32, b".")) for name in (b"loopback root", b"loopback"))
     root_pem = _issue_certificate(root.public_key, root, ca_depth=1)

@@ -31,12 +31,12 @@ from gossipcache.home.directory import Home, RunningNode
 from gossipcache.home.settings import Settings, check_network_settings
 from gossipcache.model.config import NodeConfig
 from gossipcache.model.ids import Address, parse_address
-from gossipcache.model.warnings import OPEN_PORT_WARNING
 from gossipcache.node.node import Node
 from gossipcache.protocol.policy import decode_unverified_admission
 from gossipcache.protocol.signing import Identity
 from gossipcache.system.build import compute_build_id
 from gossipcache.system.concurrency import supervise, unwrap_single_error
+from gossipcache.system.own_user_network import OwnUserNetwork
 from gossipcache.system.real_env import create_real_env
 from gossipcache.system.sockets import TrioNetwork
 
@@ -87,10 +87,11 @@ async def running_node(
             f"cannot start as {requested}: the cluster admitted this node only as {granted}",
             "pass that as `roles`, or join again with a token from 'gossipcache cluster invite'",
         )
-    if networked and credentials is None:
-        _log.warning(OPEN_PORT_WARNING)
     config = await _apply_saved_addresses(home, settings, config, credentials)
-    node = Node(create_real_env(), config, identity, credentials)
+    env = create_real_env()
+    if credentials is None:
+        env = replace(env, network=OwnUserNetwork())
+    node = Node(env, config, identity, credentials)
     async with trio.open_nursery() as nursery:
         try:
             await nursery.start(node.run)

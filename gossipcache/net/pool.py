@@ -18,6 +18,7 @@ import trio
 from gossipcache.auth.trust import TrustStore
 from gossipcache.errors import (
     Busy,
+    ClusterMismatch,
     GossipcacheError,
     NodeUnreachable,
     NotPermitted,
@@ -71,6 +72,7 @@ from gossipcache.system.concurrency import (
 )
 from gossipcache.system.env import BoundPort, ByteStream, Env
 from gossipcache.system.metrics import Metrics
+from gossipcache.system.own_user_network import OtherUserListens
 from gossipcache.system.rate_limit import PerSourceRateLimiter
 
 M = TypeVar("M", bound=Message)
@@ -513,6 +515,14 @@ class ConnectionManager:
                 return await self._env.network.dial(address)
         except trio.TooSlowError as error:
             raise NodeUnreachable(f"cannot connect to {address}: timed out") from error
+        except OtherUserListens as error:
+            mismatch = ClusterMismatch(
+                f"cannot connect to {address}: {error.strerror}",
+                "have that user run 'gossipcache cluster init' or 'gossipcache cluster invite',"
+                " then run the command that it prints",
+            )
+            mismatch.refusal = error.strerror
+            raise mismatch from error
         except OSError as error:
             raise NodeUnreachable(
                 f"cannot connect to {address}: {error.strerror or error}"

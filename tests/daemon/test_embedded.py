@@ -21,7 +21,6 @@ from gossipcache.daemon.listeners import ControlServer
 from gossipcache.errors import HomeInUse, NodeUnreachable, NotPermitted, PartialFailure, UsageError
 from gossipcache.home.directory import Home
 from gossipcache.model.ids import parse_address
-from gossipcache.model.warnings import OPEN_PORT_WARNING
 from gossipcache.protocol.signing import Identity
 from tests.fakes.authority import FakeCluster
 
@@ -231,4 +230,4 @@ def test_documented_example_runs() -> None:
     )  # fmt: skip
     assert done.returncode == 0, done.stderr
     assert done.stdout.splitlines()[-1] == "gone everywhere"
-    assert done.stderr.splitlines() == [OPEN_PORT_WARNING] * 2
+    assert done.stderr == ""

@@ -19,7 +19,6 @@ import pytest
 from gossipcache.client.api import ControlClient
 from gossipcache.home.directory import Home
 from gossipcache.model.results import DrainResult
-from gossipcache.model.warnings import OPEN_PORT_WARNING
 from gossipcache.requests import DrainRequest
 from tests.control import call_api
 from tests.e2e.cluster import LIMIT_S, Node, create_cluster, random_file, wait_until
@@ -154,17 +153,14 @@ def test_start_is_idempotent_unless_flags_differ(
     assert 'name="other"' in refused.stderr
 
 
-def test_standalone_node_opens_port_and_warns_only_while_asked_to(machines: list[Machine]) -> None:
+def test_standalone_node_opens_port_only_while_asked_to(machines: list[Machine]) -> None:
     node, other = machines[:2]
     closed = node.run("node", "start", "--gateway", "127.0.0.1:0")
     assert json.loads(closed.stdout)["listen"] == "none"
-    assert OPEN_PORT_WARNING not in closed.stderr
 
     opened = node.run("node", "restart", "--listen", "127.0.0.1:0")
-    assert OPEN_PORT_WARNING in opened.stderr
-    assert OPEN_PORT_WARNING in node.home.log_path.read_text()
     joined = other.run("node", "start", "--join", json.loads(opened.stdout)["listen"])
-    assert OPEN_PORT_WARNING in joined.stderr
+    assert joined.returncode == 0
     wait_until(node.home.has_saved_members, "the node has saved the other one")
 
     assert node.run("config", "unset", "listen").returncode == 0
@@ -173,7 +169,6 @@ def test_standalone_node_opens_port_and_warns_only_while_asked_to(machines: list
     assert not node.home.has_saved_members()
     created = node.run("cluster", "init", "--listen", "127.0.0.1:0")
     assert created.returncode == 0
-    assert OPEN_PORT_WARNING not in created.stderr
 
 
 def test_start_reports_join_failures(machines: list[Machine]) -> None:
