@@ -6,6 +6,7 @@ one at each boot.
 
 from __future__ import annotations
 
+import glob
 import os
 import re
 import sys
@@ -51,6 +52,21 @@ class ProcessIdentity(NamedTuple):
             and bool(found.start_ticks)
             and (self.pid_namespace, self.start_ticks) == (found.pid_namespace, found.start_ticks)
         )
+
+    def has_file_open(self, file: os.stat_result) -> bool:
+        """Return whether this local process is known to have a descriptor of `file`."""
+        for descriptor in glob.glob(f"/proc/{self.pid}/fd/*"):
+            with suppress(OSError):  # It was closed meanwhile.
+                if os.path.samestat(os.stat(descriptor), file):
+                    return True
+        return False
+
+    def find_uid(self) -> int | None:
+        """Return the effective uid of this local process, or None if it has exited."""
+        try:
+            return os.stat(f"/proc/{self.pid}").st_uid
+        except (FileNotFoundError, ProcessLookupError):
+            return None
 
 
 def get_host_name() -> str:
