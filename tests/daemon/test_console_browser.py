@@ -473,6 +473,75 @@ def test_narrow_screen_shows_either_list_or_details(page: Page) -> None:
     page.wait_until("document.querySelector('.list').checkVisibility()")
 
 
+def wait_for_refusal(page: Page) -> None:
+    page.wait_until("document.querySelector('dialog .error').innerText")
+
+
+@pytest.mark.parametrize("is_import", [False, True])
+def test_replace_keeps_ttl_and_says_so(
+    page: Page, nodes: dict[str, Node], tmp_path: Path, is_import: bool
+) -> None:
+    path, name = tmp_path / "file", f"expiring-{is_import}"
+    path.write_bytes(b"first")
+    nodes["gpu-01"].import_file(path, name, ttl_s=7200)
+    path.write_bytes(b"second")
+    if is_import:
+        page.click("Import…")
+        page.fill("name", name)
+        page.check_box("true")
+    else:
+        page.click(name)
+        page.click("Replace…")
+        page.wait_for_text("It keeps its TTL, and expires 2 h after")
+    page.choose_file(path)
+    page.click("Import" if is_import else "Replace")
+    page.wait_for_text(f"Replaced {name}")
+    page.wait_for_text("It keeps its TTL")
+    found = nodes["gpu-01"].stat(name)
+    assert (found["size"], found["expires_at"]) == (6, found["created_at"] + 7200)
+
+
+def test_file_cannot_replace_directory(page: Page, nodes: dict[str, Node], tmp_path: Path) -> None:
+    (tmp_path / "file").write_bytes(b"data")
+    page.click("runs/")
+    page.click("best")
+    page.wait_for_text("Delete…")
+    assert page.evaluate("document.querySelector('[data-do=replace]')") is None
+    page.click("Import…")
+    page.choose_file(tmp_path / "file")
+    page.fill("name", "runs/best")
+    page.check_box("true")
+    page.click("Import")
+    wait_for_refusal(page)
+    assert nodes["gpu-01"].stat("runs/best")["kind"] == "tree"
+    page.click("Cancel")
+
+
+@pytest.mark.parametrize(
+    ("action", "is_same_content"), [("Delete", False), ("Delete", True), ("Roll back", False)]
+)
+def test_action_is_refused_when_unavailable_file_was_replaced(
+    window: Page, action: str, is_same_content: bool
+) -> None:
+    old = random.Random(1).randbytes(2**20)
+    new = old if is_same_content else b"new"
+    with cluster(nodes=3, settings={"gateway.listen": "127.0.0.1:0"}) as (viewer, holder, writer):
+        writer.import_bytes(b"first", "report")
+        holder.import_bytes(old, "report", replace=True)
+        holder.kill()
+        window.set_viewport(*WIDE)
+        window.open(f"http://{GatewayClient(viewer).address}/ui/#/entries")
+        window.click("report")
+        window.wait_for_text("'report' is unavailable")
+        window.click(f"{action}…")
+        writer.import_bytes(new, "report", replace=True)
+        window.click(action)
+        wait_for_refusal(window)
+        assert viewer.read("report") == new
+        assert "unavailable" not in window.evaluate("document.querySelector('dialog').innerText")
+        window.open("about:blank")
+
+
 def test_unavailable_task_can_be_deleted(page: Page, nodes: dict[str, Node]) -> None:
     nodes["build-1"].kill()
     page.click("images/base.tar")

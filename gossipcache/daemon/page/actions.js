@@ -1,8 +1,8 @@
 // Actions on entries: download, import, replace, roll back, push, pin and delete.
 
-import { call, entryPath, token, upload } from "./api.js";
+import { NodeError, call, entryPath, token, upload } from "./api.js";
 import { fail, form, notify } from "./dialogs.js";
-import { address, bytes, currentPrefix, formatCount, h, safeText } from "./elements.js";
+import { address, bytes, currentPrefix, duration, formatCount, h, safeText } from "./elements.js";
 
 function changed() {
   dispatchEvent(new Event("changed"));
@@ -33,10 +33,38 @@ export function importFile(prefix) {
 }
 
 export function replace(entry) {
-  return send({ title: "Replace content", submit: "Replace", target: entry, isNew: false, query: { replace: true, if_digest: entry.digest } });
+  return send({ title: "Replace content", submit: "Replace", target: entry, isNew: false });
 }
 
-function send({ title, submit, target: { name, tag }, isNew = true, query = {} }) {
+// Return the parameters of an import that replaces this very content, and keeps its TTL.
+function describeReplacement(entry) {
+  if (entry.kind === "tree") {
+    throw new NodeError({ code: "usage", message: `cannot replace '${entry.name}' by a file: it is a directory`, hint: "delete it first, or choose another name" });
+  }
+  return { replace: true, if_digest: entry.digest, ttl_s: findTtl(entry) };
+}
+
+// Both times come from the cluster, so the browser's clock does not matter.
+function findTtl(entry) {
+  return entry.expires_at ? Math.max(1, entry.expires_at - entry.created_at) : null;
+}
+
+function describeTtl(entry) {
+  return entry.expires_at ? ` It keeps its TTL, and expires ${duration(findTtl(entry))} after the replacement.` : "";
+}
+
+async function findEntry(name, tag) {
+  try {
+    const entry = await call("GET", entryPath({ name }), { query: { tag } });
+    return entry.path ? null : entry; // A path inside a directory is no entry.
+  } catch (error) {
+    if (error.code === "not_found") return null;
+    throw error;
+  }
+}
+
+function send({ title, submit, target, isNew = true }) {
+  const { name, tag } = target;
   const fields = [
     h("label", { class: "file" }, "File", h("input", { type: "file", name: "file", required: true })),
     h("label", {}, "Name", h("input", { name: "name", value: name, readonly: !isNew, placeholder: "defaults to the content's digest", autocomplete: "off", spellcheck: "false" })),
@@ -44,18 +72,22 @@ function send({ title, submit, target: { name, tag }, isNew = true, query = {} }
     h("label", {}, "Copies", h("input", { name: "copies", type: "number", min: 1, max: 1000, value: isNew && 2, placeholder: "unchanged" })),
     isNew ? h("label", { class: "tick" }, h("input", { type: "checkbox", name: "replace", value: "true" }), "Replace if the name already exists") : null,
   ];
-  const about = isNew ? null : "The replacement is atomic. It fails if someone else replaces the content first.";
+  const about = isNew ? null : `The replacement is atomic. It fails if someone else replaces the content first.${describeTtl(target)}`;
   return form({ title, about, fields, submit, run: async (values, progress, signal) => {
     const file = values.get("file");
-    const wanted = { ...Object.fromEntries(["name", "tag", "copies", "replace"].map((field) => [field, values.get(field)])), path: file.name, ...query };
+    const wanted = { ...Object.fromEntries(["name", "tag", "copies"].map((field) => [field, values.get(field)])), path: file.name };
+    let replaced = isNew ? null : target;
+    if (values.has("replace") && wanted.name) replaced = await findEntry(wanted.name, wanted.tag);
+    if (replaced) Object.assign(wanted, describeReplacement(replaced));
     const result = await upload(wanted, file, (done) => progress(
       h("progress", { max: file.size || 1, value: done }),
       h("span", {}, done < file.size ? `${bytes(done)} of ${bytes(file.size)}` : "Creating copies…"),
     ), signal).catch((error) => {
-      if (isNew && error.code === "conflict") error.hint = "select the checkbox to replace it";
+      if (isNew && !values.has("replace") && error.code === "conflict") error.hint = "select the checkbox to replace it";
       throw error;
     });
-    notify(isNew ? "Imported " : "Replaced ", entryTitle(result), `: ${bytes(result.size)}, ${formatCount(result.copies, "copy", "copies")}.`, ...result.warnings.map((one) => ` ${one}.`));
+    notify(replaced ? "Replaced " : "Imported ", entryTitle(result), `: ${bytes(result.size)}, ${formatCount(result.copies, "copy", "copies")}.`,
+      replaced ? describeTtl(replaced) : "", ...result.warnings.map((one) => ` ${one}.`));
     changed();
   } });
 }
@@ -115,13 +147,19 @@ export function rollBack(entry) {
 }
 
 export function remove(entry) {
+  const copies = entry.holders.length ? ` (${formatCount(entry.holders.length, "copy", "copies")})` : ""; // Unreachable ones are not listed.
   return form({
     title: "Delete everywhere?",
-    about: h("span", {}, entryTitle(entry), ` will be deleted from all machines (${formatCount(entry.holders.length, "copy", "copies")}). This cannot be undone.`),
+    about: h("span", {}, entryTitle(entry), ` will be deleted from all machines${copies}. This cannot be undone.`),
     submit: "Delete",
     isDangerous: true,
     run: async () => {
-      const result = await call("DELETE", entryPath(entry), { query: { tag: entry.tag, digest: entry.digest ?? null } });
+      // The digest alone would also match the same content, imported again to restore it.
+      const query = { tag: entry.tag, digest: entry.digest, record_version: entry.recordVersion ?? null };
+      const result = await call("DELETE", entryPath(entry), { query }).catch((error) => {
+        if (error.code !== "conflict" && error.code !== "not_found") throw error;
+        throw new NodeError({ code: error.code, message: `cannot delete '${entry.name}': it has changed since it was shown`, hint: "cancel, and look at it again" });
+      });
       const late = result.copies.filter((one) => !one.dropped).map((one) => one.name);
       notify("Deleted ", entryTitle(entry), ".", late.length ? ` These machines will remove their copies later: ${late.join(", ")}.` : "");
       location.hash = address({ prefix: currentPrefix() });

@@ -2,7 +2,7 @@
 
 const TOKEN = "gossipcache-token";
 
-class NodeError extends Error {
+export class NodeError extends Error {
   constructor({ code, message, hint }) {
     super(message);
     this.code = code;

@@ -36,7 +36,10 @@ export async function draw(panel, entry) {
     call("GET", entryPath(entry), { query }), call("GET", entryPath(entry, "history"), { query }),
   ]);
   if (panel.dataset.entry !== key) return; // The selection changed while we were waiting.
-  shown = found.value ?? (past.value ? { ...entry, holders: [] } : null);
+  // Without a holder, only the history says which version this is.
+  const latest = past.value?.versions.at(-1);
+  const recorded = latest && { ...entry, holders: [], digest: latest.digest, version: latest.version, recordVersion: latest.version };
+  shown = found.value ? { ...found.value, recordVersion: latest?.version } : recorded;
   const details = () => [...title(entry), ...(found.value ? about(found.value) : missing(found.reason)),
     ...(past.value ? versions(past.value.versions) : []), ...files(found.value)];
   show(panel, ...details());
@@ -100,8 +103,9 @@ function about(entry) {
     Record: h("span", {}, ...[entry.owner, ...entry.replicas].filter(Boolean).flatMap((id, at) => [at ? ", " : "", called(id)])),
     Expires: entry.expires_at ? new Date(entry.expires_at * 1000).toLocaleString() : "never",
   };
+  const offered = Object.keys(ACTIONS).filter((key) => key !== "replace" || entry.kind !== "tree");
   return [
-    h("div", { class: "actions" }, ...Object.keys(ACTIONS).map((key) => button(key, entry))),
+    h("div", { class: "actions" }, ...offered.map((key) => button(key, entry))),
     ...entry.warnings.map((text) => h("p", { class: "note" }, sentence(text))),
     h("dl", {}, ...Object.entries(facts).flatMap(([term, fact]) => [h("dt", {}, term), h("dd", {}, fact)])),
     h("h3", {}, `Copies (${entry.holders.filter((one) => one.complete).length})`),
