@@ -59,11 +59,11 @@ class SharedMachine:
     def owner_and_mode(self, user: int, path: str) -> str:
         return self.run(user, "stat", "-c", "%u %a", path).stdout.strip()
 
-    def start(self) -> None:
-        """Start the node with the unit's `ExecStart` command and wait until it is ready."""
+    def start(self, *arguments: str) -> None:
+        """Start the node, by default with the unit's `ExecStart`, and wait until it is ready."""
         assert self.node is None
         self.node = self.machine.start_process(
-            *_run_as_prefix(NODE), *GOSSIPCACHE_COMMAND, *unit_arguments()
+            *_run_as_prefix(NODE), *GOSSIPCACHE_COMMAND, *(arguments or unit_arguments())
         )
         assert self.node.stdout is not None
         while not (line := self.node.stdout.readline()).startswith("ready "):
@@ -106,13 +106,17 @@ install -d -m 755 -o $1 -g $1 /run/gossipcache
 """
 
 
+def create_users(machine: Machine) -> SharedMachine:
+    """Give `machine` the homes of the users, and the directories of the unit."""
+    machine.run("sh", "-c", _SET_UP, "sh", *map(str, (NODE, ALICE, BOB, CAROL)))
+    machine.expose_installation()
+    return SharedMachine(machine)
+
+
 @pytest.fixture
 def shared(tmp_path: Path) -> Iterator[SharedMachine]:
     with create_network(tmp_path, 1) as network:
-        (machine,) = network.machines
-        machine.run("sh", "-c", _SET_UP, "sh", *map(str, (NODE, ALICE, BOB, CAROL)))
-        machine.expose_installation()
-        shared = SharedMachine(machine)
+        shared = create_users(network.machines[0])
         shared.start()
         yield shared
 
