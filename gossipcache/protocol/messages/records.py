@@ -369,4 +369,4 @@ class ListTasksResponse(Message, frozen=True, kw_only=True, tag="tasks_listed"):
     is_degraded: bool = False
     """Whether some records are degraded, so that the listing may be out of date."""
     offline: Annotated[tuple[NodeIdBytes, ...], Meta(max_length=1000)] = ()
-    """The offline ring members, if they include all the replicas of some records."""
+    """The offline ring members, if some records are degraded."""
