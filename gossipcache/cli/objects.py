@@ -263,7 +263,7 @@ def print_beside_content(
     "--keep-last",
     type=click.IntRange(0),
     metavar="N",
-    help="With --prefix, keep the N most recently written entries.",
+    help="With --prefix, keep the N most recently written entries or folders.",
 )
 @click.option(
     "-n", "--dry-run", is_flag=True, help="With --prefix, only show what would be deleted."
@@ -289,8 +289,9 @@ def delete_command(
     Checkouts returned by Cache.get() are removed too; exported files are not. On a terminal, the
     command prompts before deleting an entry that another node published.
 
-    With --prefix, each tag of a name counts as an entry, and the command always prompts on a
-    terminal. If the listing may be incomplete, it deletes nothing and exits with code 5.
+    With --prefix, the command always prompts on a terminal. If the listing may be incomplete, it
+    deletes nothing and exits with code 5. For --keep-last, each tag of a name counts as one, and so
+    does each folder that the prefix selects, such as run-7/step-3/.
     """
     if prefix is not None:
         if task is not None or flags["local"] or flags["force"]:

@@ -45,10 +45,20 @@ def plan_deletion(client: ControlClient, prefix: str, keep_last: int) -> PrefixD
         raise UsageError(f"invalid number of entries to keep: {keep_last}", "pass 0 or more")
     listing = client.list_cluster_tasks(prefix)
     tasks = sorted(require_complete(listing, prefix), key=lambda task: task.last_change)
-    split = max(0, len(tasks) - keep_last)
-    return PrefixDeleteResult(
-        tuple(tasks[:split]), tuple(tasks[split:]), dry_run=True, degraded=listing.degraded
-    )
+    newest = list(dict.fromkeys(_identify_unit(task, prefix) for task in reversed(tasks)))
+    kept_units = set(newest[:keep_last])
+    deleted = tuple(task for task in tasks if _identify_unit(task, prefix) not in kept_units)
+    kept = tuple(task for task in tasks if _identify_unit(task, prefix) in kept_units)
+    return PrefixDeleteResult(deleted, kept, dry_run=True, degraded=listing.degraded)
+
+
+def _identify_unit(task: ClusterEntry, prefix: str) -> tuple[str, str]:
+    """Return what `keep_last` counts `task` as: its folder that `prefix` selects, or itself.
+
+    A folder is as new as its newest entry, so the `keep_last` newest entries always stay.
+    """
+    end = task.name.find("/", len(prefix))
+    return (task.name, task.tag) if end < 0 else (task.name[: end + 1], "")
 
 
 def run_deletion(

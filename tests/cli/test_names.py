@@ -177,6 +177,27 @@ def test_delete_prefix_keeps_most_recently_written(
 
 
 @pytest.mark.slow
+def test_delete_prefix_counts_each_selected_folder_once(
+    run: RunCli, nodes: list[LocalNode]
+) -> None:
+    node, names = nodes[1], ["1/a", "2/a", "3/a", "3/sub/b", "4", "2/b"]
+    for name in names:
+        node.import_bytes(b"shard", f"job/step-{name}")
+
+    def plan(prefix: str, count: int) -> list[str]:
+        command = ("--json", "delete", "--prefix", prefix, "--keep-last", str(count), "-n")
+        return [task["name"].removeprefix("job/step-") for task in run(*command).json["deleted"]]
+
+    assert plan("job/", 0) == names
+    assert plan("job/", 1) == ["1/a", "3/a", "3/sub/b", "4"]
+    assert plan("job", 1) == []
+    assert plan("job/step-2/", 1) == ["2/a"]
+    assert [task.name for task in node.delete_prefix("job/step-", keep_last=3).deleted] == [
+        "job/step-1/a"
+    ]
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("is_degraded", [False, True])
 def test_delete_prefix_keeps_entry_when_replaced_after_listing(
     publisher: LocalNode, monkeypatch: pytest.MonkeyPatch, is_degraded: bool
