@@ -434,7 +434,7 @@ class AsyncEntryFile(Generic[AnyStr]):
             return await _call_in_thread(self._cache, partial(self._file.read, count))
 
     def write(self, data: ReadableBuffer | str) -> Coroutine[Any, Any, int]:
-        """Append all of `data`, and return its size in bytes or characters. This must be awaited."""
+        """Append all of `data`, and return its size in bytes or characters. Await this."""
         self._unawaited_write_count += 1
         return self._write(data)
 

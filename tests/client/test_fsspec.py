@@ -5,7 +5,8 @@ from __future__ import annotations
 import errno
 import gzip
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -17,8 +18,9 @@ from fsspec.implementations.local import LocalFileSystem
 from fsspec.tests import abstract
 
 from gossipcache.client.api import ControlClient
+from gossipcache.client.file import EntryFile
 from gossipcache.client.fsspec import CacheFileSystem
-from gossipcache.errors import NodeUnreachable, TimedOut, WrongType
+from gossipcache.errors import Conflict, NodeUnreachable, TimedOut, WrongType
 from gossipcache.home.directory import Home
 from gossipcache.requests import InviteRequest
 from gossipcache.testing import LocalNode, cluster
@@ -348,9 +350,10 @@ def test_write_raises_eacces_when_name_is_outside_invite(tmp_path: Path) -> None
 
 
 @pytest.mark.slow
-def test_exists_fails_when_node_is_unreachable(tmp_path: Path) -> None:
+@pytest.mark.parametrize("method", ["exists", "lexists", "isfile", "isdir", "find", "glob", "du"])
+def test_lookup_fails_when_node_is_unreachable(tmp_path: Path, method: str) -> None:
     with pytest.raises(NodeUnreachable):
-        CacheFileSystem(str(tmp_path), start=False).exists("x")
+        getattr(CacheFileSystem(str(tmp_path), start=False), method)("x")
 
 
 @pytest.mark.slow
@@ -688,3 +691,162 @@ def test_compressed_file_is_published_only_when_it_is_closed_normally(
     files.open("abandoned", mode, compression="gzip").write(content)
     assert gzip.decompress(files.cat_file("log.gz")) == b"text"
     assert files.ls("", detail=False) == ["log.gz"]
+
+
+UNUSUAL_NAMES = ["d/out", "d/out//b", "d/out//sub/c", "d/out/a", "d/out/b"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("tag", ["", "?tag=v1"])
+def test_listings_include_doubled_slashes_and_folder_with_name_of_file(
+    files: Any, tag: str
+) -> None:
+    files.pipe({name + tag: b"1" for name in UNUSUAL_NAMES})
+
+    def untag(paths: Any) -> list[str]:
+        return sorted(path.replace(tag, "") for path in paths)
+
+    for root in (f"d{tag}", f"d/out{tag}"):
+        assert untag(files.find(root)) == UNUSUAL_NAMES
+        assert files.du(root) == len(UNUSUAL_NAMES)
+        walked = {f"{path}/{name}" for path, _, names in files.walk(root) for name in names}
+        assert untag({path.rstrip("/") for path in walked}) == UNUSUAL_NAMES
+    assert set(untag(files.glob(f"d/**/*{tag}"))) > set(UNUSUAL_NAMES)
+    assert untag(files.glob(f"d/out/b*{tag}")) == ["d/out//b", "d/out/b"]
+    assert untag(files.glob(f"d/out//b*{tag}")) == ["d/out//b"]
+
+
+@pytest.mark.slow
+def test_copy_move_and_rm_include_unusual_names(files: Any, node: LocalNode) -> None:
+    files.pipe(dict.fromkeys(UNUSUAL_NAMES, b"1"))
+    files.copy("d", "e", recursive=True)
+    files.mv("e", "f", recursive=True)
+    files.rm("d", recursive=True)
+    assert list_names(node) == [f"f{name[1:]}" for name in UNUSUAL_NAMES]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("other", ["d/out", "d/out/b", "d/out/./b"])
+def test_get_fetches_each_file_or_raises_when_two_need_one_path(
+    files: Any, tmp_path: Path, other: str
+) -> None:
+    files.pipe({"d/out//b": b"1"})
+    files.get("d/", str(tmp_path / "first"), recursive=True)
+    assert (tmp_path / "first/out/b").read_bytes() == b"1"
+    files.pipe({other: b"2"})
+    with pytest.raises(ValueError, match="other files need"):
+        files.get("d/", str(tmp_path / "second"), recursive=True)
+    assert not (tmp_path / "second").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["/a", "d/", "d/a?tag=b"])
+def test_find_raises_when_no_path_can_name_a_file(files: Any, node: LocalNode, name: str) -> None:
+    node.import_bytes(b"", "marker/")
+    assert files.find("", withdirs=True) == ["marker"]
+    node.import_bytes(b"1", name)
+    with pytest.raises(OSError, match="no path") as caught:
+        files.find("")
+    assert caught.value.errno == errno.EINVAL
+
+
+@pytest.mark.slow
+def test_directory_entry_survives_when_named_as_a_file(
+    tree: Any, node: LocalNode, tmp_path: Path
+) -> None:
+    source = str(tmp_path / "set" / "c")
+    for call in (
+        partial(tree.rm, "d/set"),
+        partial(tree.rm_file, "d/set"),
+        partial(tree.pipe, "d/set", b"new"),
+        partial(tree.touch, "d/set"),
+        partial(tree.write_text, "d/set", "new" * 2**20),
+        partial(tree.put_file, source, "d/set"),
+        partial(tree.put, [source], ["d/set"]),
+        partial(tree.cp_file, "d/a", "d/set"),
+    ):
+        with pytest.raises(IsADirectoryError):
+            call()
+    with pytest.raises(Conflict):
+        node.open("d/set", "wb").close()
+    assert node.read("d/set/c") == b"3"
+
+
+def replace_after_first_read(
+    monkeypatch: pytest.MonkeyPatch, replace_entry: Callable[[], object]
+) -> None:
+    request_range = EntryFile._request_range
+
+    def request_and_replace(*arguments: Any, **options: Any) -> None:
+        monkeypatch.undo()
+        request_range(*arguments, **options)
+        replace_entry()
+
+    monkeypatch.setattr(EntryFile, "_request_range", request_and_replace)
+
+
+@pytest.mark.slow
+def test_cat_ranges_returns_one_version_when_file_is_replaced(
+    files: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files.pipe("x", b"old-one")
+    replace_after_first_read(monkeypatch, partial(files.pipe, "x", b"NEW-VERSION"))
+    *ranges, missing = files.cat_ranges(["x", "/x", "y"], [0, -3, 0], [3, None, 1])
+    assert ranges == [b"old", b"one"]
+    assert isinstance(missing, FileNotFoundError)
+    assert files.cat_ranges(["x", "x"], [0, 4], 5) == [b"NEW-V", b"V"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["get", "cat"])
+def test_read_of_several_files_raises_when_their_directory_is_replaced(
+    files: Any, node: LocalNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
+    def publish(text: str) -> None:
+        (tmp_path / "set").mkdir(exist_ok=True)
+        for name in "ab":
+            (tmp_path / "set" / name).write_text(text)
+        node.import_file(tmp_path / "set", replace=True)
+
+    def read_and_replace(*arguments: Any, **options: Any) -> Any:
+        result = read_file(*arguments, **options)
+        publish("new")
+        return result
+
+    publish("old")
+    read_file = getattr(files, f"{method}_file")
+    monkeypatch.setattr(files, f"{method}_file", read_and_replace)
+    targets = [str(tmp_path / "out")] if method == "get" else []
+    read = partial(getattr(files, method), "set/*", *targets)
+    with pytest.raises(Conflict):
+        read()
+    read()
+
+
+def read_like_pyarrow(files: Any, start: int, count: int) -> bytes:
+    assert files.isfile("table")
+    with files.open("table") as file:
+        file.seek(start % file.size)
+        return bytes(file.read(count))
+
+
+@pytest.mark.slow
+def test_rows_are_refused_only_when_footer_is_of_another_version(files: Any) -> None:
+    def publish(row: bytes) -> None:
+        files.pipe("table", b"PAR1" + row * 100 + b"PAR1")
+
+    publish(b"1")
+    read_like_pyarrow(files, -20, 20)
+    publish(b"2")
+    with ThreadPoolExecutor(1) as other_reader:
+        other_reader.submit(read_like_pyarrow, files, -20, 20).result()
+        assert other_reader.submit(read_like_pyarrow, files, 4, 1).result() == b"2"
+    with pytest.raises(Conflict):
+        read_like_pyarrow(files, 4, 1)
+    assert read_like_pyarrow(files, 0, 5) == b"PAR12"
+    for row in (b"3", b"4"):
+        publish(row)
+        read_like_pyarrow(files, -20, 20)
+        assert read_like_pyarrow(files, 4, 1) == row
+    publish(b"5")
+    assert files.read_block("table", 4, 1) == b"5"

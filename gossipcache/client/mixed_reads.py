@@ -1,0 +1,121 @@
+"""Notice that one read, which takes several requests, would mix two versions of an entry."""
+
+from __future__ import annotations
+
+import io
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+
+from cachetools import LRUCache
+
+from gossipcache.client.cache import READ_BUFFER_BYTES
+from gossipcache.client.file import EntryFile
+from gossipcache.errors import Conflict
+from gossipcache.model.results import StatResult
+
+MAX_REMEMBERED_FOOTERS = 4096
+_PARQUET_ENDINGS = (b"PAR1", b"PARE")
+_TRAILER_BYTES = 8
+"""The length of the footer, and one of those endings. A long footer takes a second read."""
+
+_first_seen: ContextVar[dict[tuple[str, str], StatResult] | None] = ContextVar(
+    "directories", default=None
+)
+
+
+def note_directory(found: StatResult) -> None:
+    """Tell `require_same_directories` of a lookup that may have led into a directory entry."""
+    seen = _first_seen.get()
+    if seen is not None and (found.path or found.kind == "tree"):
+        seen.setdefault((found.name, found.tag), found)
+
+
+@contextmanager
+def require_same_directories(stat: Callable[[str, str], StatResult]) -> Iterator[None]:
+    """Raise `Conflict` if the block has read from a directory entry that is replaced by its end."""
+    seen: dict[tuple[str, str], StatResult] = {}
+    token = _first_seen.set(seen)
+    try:
+        yield
+    finally:
+        _first_seen.reset(token)
+    for (name, tag), first in seen.items():
+        if stat(name, tag).version != first.version:
+            raise _make_replaced_error(name)
+
+
+@dataclass(slots=True)
+class _Footer:
+    blob_id: str | None
+    is_used: bool = False
+    """Whether rows have been read since."""
+
+
+class ParquetFooters:
+    """The versions whose Parquet footers were read through one file system.
+
+    pyarrow opens a file for its footer, drops it, and opens it again for the rows. No call marks
+    the end of such a read, so we cannot keep the first version for it: a program that reads again
+    would get old rows. But a new read starts at the footer or at the first byte. One that starts
+    in between relies on an earlier footer, which must be of the same version.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._footers = LRUCache[tuple[str, int | None], _Footer](MAX_REMEMBERED_FOOTERS)
+        """By path and by the thread that opened the file. None stands for the latest thread."""
+
+    def add(self, path: str, thread: int, footer: _Footer) -> None:
+        with self._lock:
+            self._footers[path, thread] = self._footers[path, None] = footer
+
+    def find(self, path: str, thread: int) -> _Footer | None:
+        """Return the footer that a thread most likely relies on."""
+        with self._lock:
+            own = self._footers.get((path, thread))
+            return own if own and not own.is_used else self._footers.get((path, None))
+
+
+class FooterCheckingReader(io.BufferedReader):
+    """A file that raises `Conflict` rather than give rows for the footer of another version.
+
+    Args:
+        may_reuse_footer: Whether the caller seems to be pyarrow, whose datasets use a footer for
+            any number of scans. Others are held to a footer only until its rows have been read.
+    """
+
+    def __init__(
+        self, file: EntryFile, path: str, footers: ParquetFooters, *, may_reuse_footer: bool
+    ) -> None:
+        super().__init__(file, READ_BUFFER_BYTES)
+        self.size = file.size
+        self._blob_id, self._path, self._footers = file.blob_id, path, footers
+        self._thread = threading.get_ident()  # Other threads may do the reading.
+        self._may_reuse_footer, self._last_end = may_reuse_footer, 0
+        earlier = footers.find(path, self._thread)
+        self._footer = earlier if earlier and (may_reuse_footer or not earlier.is_used) else None
+
+    def read(self, size: int | None = -1, /) -> bytes:
+        start = self.tell()
+        data = super().read(size)
+        reaches_end, footer = start + len(data) >= self.size, self._footer
+        if reaches_end and data.endswith(_PARQUET_ENDINGS):
+            # pyarrow reads all of a small file for its footer. Anyone else then has the rows too.
+            has_rows = start in (0, self._last_end) and not self._may_reuse_footer
+            self._footer = _Footer(self._blob_id, is_used=has_rows)
+            self._footers.add(self._path, self._thread, self._footer)
+        elif footer is not None and footer.blob_id == self._blob_id:
+            footer.is_used |= start + len(data) < self.size - _TRAILER_BYTES
+        elif start == 0:
+            self._footer = None
+        elif footer is not None and not (reaches_end and size in (None, -1)):
+            raise _make_replaced_error(self._path)
+        self._last_end = start + len(data)
+        return data
+
+
+def _make_replaced_error(name: str) -> Conflict:
+    return Conflict(f"cannot read {name!r}: it was replaced during the read", "read it again")
