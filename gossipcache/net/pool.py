@@ -518,8 +518,7 @@ class ConnectionManager:
         except OtherUserListens as error:
             mismatch = ClusterMismatch(
                 f"cannot connect to {address}: {error.strerror}",
-                "have that user run 'gossipcache cluster init' or 'gossipcache cluster invite',"
-                " then run the command that it prints",
+                "ask that user for the command that 'cluster init' or 'cluster invite' prints",
             )
             mismatch.refusal = error.strerror
             raise mismatch from error
