@@ -41,7 +41,6 @@ from gossipcache.home.system_node import (
     explain_missing_node,
     has_system_node,
 )
-from gossipcache.model.warnings import OPEN_PORT_WARNING
 from gossipcache.requests import LimitsChange, LimitsRequest
 from gossipcache.system.fork_safety import close_in_forked_children, fork_lock
 
@@ -154,9 +153,6 @@ def start_background_node(
         report = json.loads(_spawn_node(home, mode, flags, environment, timeout_s))
     if "code" in report:
         raise from_code(report["code"], report["message"], report["hint"])
-    if settings.has_cluster_address and not home.credentials_path.exists():
-        # The node itself only logs this.
-        warning_handler.get()(f"{OPEN_PORT_WARNING}; run 'gossipcache cluster init'")
     return cast("str", report["ready"])
 
 
