@@ -1,6 +1,7 @@
-"""Keep the stat caches of a user's directories on disk.
+"""Keep the stat caches of a user's directories, and the records of `delete_guard`, on disk.
 
-Losing one costs time, and makes `delete_guard` judge an output as if it had had no export.
+Both are a checksum followed by a `StatCache`. Losing a cache only costs time. Losing a record could
+cost the user a file, so it is synced, and its damage is reported.
 """
 
 from __future__ import annotations
@@ -13,12 +14,13 @@ from pathlib import Path, PurePath
 
 import msgspec
 from blake3 import blake3
+from msgspec.structs import replace
 
-from gossipcache.files.stat_cache import StatCache
+from gossipcache.files.stat_cache import UNKNOWN_PATHS, StatCache
 from gossipcache.home.default_home import find_checkout_root, list_checkout_roots
 from gossipcache.home.directory import Home
 from gossipcache.home.private_files import make_private_directories, write_private_file
-from gossipcache.system.paths import read_if_present
+from gossipcache.system.paths import is_present, read_if_present
 
 MAX_UNUSED_S = 30 * 86400
 _CHECKSUM_BYTES = 32
@@ -29,59 +31,118 @@ _MAX_EXAMINED_CACHES = 1000
 class StatCacheFile:
     """The file that holds what the command `purpose` knows about `directory`.
 
-    It starts with a checksum, so it needs no sync: a torn file counts as empty.
+    It needs no sync: a torn file counts as empty.
     """
 
     def __init__(self, home: Home, purpose: str, directory: PurePath | str) -> None:
-        key = blake3(os.fsencode(os.path.realpath(directory))).hexdigest(16)
-        name = f"stat-cache/{purpose}-{key}"
-        self._path = find_checkout_root(home) / name
-        # Root writes nothing to another user's home, but respects what that user has recorded.
-        roots = (*list_checkout_roots(home), home.checkouts_path)
-        self._other_paths = {root / name for root in roots} - {self._path}
+        self._path = find_checkout_root(home) / f"stat-cache/{purpose}-{_derive_key(directory)}"
 
     def load(self) -> StatCache:
         """Return the saved cache, or an empty one if it is missing, damaged or unreadable."""
-        with suppress(OSError):
-            return _read_cache(self._path)
+        with suppress(OSError, msgspec.DecodeError):
+            return _read(self._path) or StatCache()
         return StatCache()
 
-    def load_record(self) -> StatCache:
-        """Like `load`, but for `delete_guard`. Raises `OSError` if the file is unreadable."""
-        cache = _read_cache(self._path)
-        # We use another root while the usual one is read-only, and that must lift no protection.
-        for path in self._other_paths:
-            with suppress(PermissionError):  # After `sudo`, the usual root may belong to root.
-                foreign_paths = {*cache.foreign_paths, *_read_cache(path).foreign_paths}
-                cache.foreign_paths = tuple(sorted(foreign_paths))
-        return cache
-
     def save(self, cache: StatCache) -> OSError | None:
-        """Save `cache`, and remove the caches that are no longer used.
+        """Save `cache`, or return the error of the disk. The old file is then intact."""
+        return _write(self._path, cache, sync=False)
 
-        Returns the error if the disk does not allow it. The old file is then intact.
-        """
-        body = msgspec.msgpack.encode(cache)
+
+class DeleteRecordFile:
+    """The file that holds what `delete_guard` knows about the output `directory`.
+
+    Earlier builds keep the record in the export's stat cache. They may share this home, so that
+    cache still has a copy, which counts too.
+
+    Attributes:
+        is_damaged: Whether `load` has found a record of which nothing can be read.
+    """
+
+    def __init__(self, home: Home, directory: PurePath | str) -> None:
+        self.is_damaged = False
+        key = _derive_key(directory)
+        self._names = f"delete-records/{key}", f"stat-cache/export-{key}"
+        self._root = find_checkout_root(home)
+        # Root writes nothing to another user's home, but respects what that user has recorded.
+        self._other_roots = {*list_checkout_roots(home), home.checkouts_path} - {self._root}
+
+    def load(self) -> StatCache:
+        """Return the record, in which a damaged file protects everything. Raises `OSError`."""
+        record, self.is_damaged = self._load_from(self._root)
+        # We use another root while the usual one is read-only, and that must lift no protection.
+        for root in self._other_roots:
+            with suppress(PermissionError):  # After `sudo`, the usual root may belong to root.
+                _add_foreign_paths(record, self._load_from(root)[0])
+        return record
+
+    def _load_from(self, root: Path) -> tuple[StatCache, bool]:
+        """Return the record under `root`, and whether it is damaged."""
+        record = None
         try:
-            make_private_directories(self._path.parent)
-            write_private_file(self._path, blake3(body).digest() + body, sync=False)
-        except OSError as error:
-            return error
-        with suppress(OSError):
-            _remove_unused(self._path.parent)
-        return None
+            record = _read(root / self._names[0])
+            copy = _read(root / self._names[1]) or StatCache()
+        except msgspec.DecodeError:
+            if record is None:
+                return StatCache(foreign_paths=(UNKNOWN_PATHS,)), True
+            return record, False
+        if record is None:
+            return replace(copy, files={}, unsynced_files={}, boot_id=""), False
+        _add_foreign_paths(record, copy)
+        return record, False
+
+    def save(self, record: StatCache) -> OSError | None:
+        """Save `record` durably, or return the error of the disk. The old file is then intact."""
+        path = self._root / self._names[0]
+        with suppress(OSError, msgspec.DecodeError):
+            if _read(path) == record:  # An export that changes nothing waits for no sync.
+                os.utime(path)
+                return None
+        return _write(path, record, sync=True)
 
 
-def _read_cache(path: Path) -> StatCache:
+def _add_foreign_paths(record: StatCache, other: StatCache) -> None:
+    record.foreign_paths = tuple(sorted({*record.foreign_paths, *other.foreign_paths}))
+
+
+def _derive_key(directory: PurePath | str) -> str:
+    return blake3(os.fsencode(os.path.realpath(directory))).hexdigest(16)
+
+
+def _read(path: Path) -> StatCache | None:
+    """Return None if the file is missing. Raises `OSError`, or `DecodeError` if it is damaged."""
     data = read_if_present(path)
+    if not data and not is_present(path):
+        return None
     checksum, body = data[:_CHECKSUM_BYTES], data[_CHECKSUM_BYTES:]
-    with suppress(msgspec.DecodeError):
-        if blake3(body).digest() == checksum:
-            return msgspec.msgpack.decode(body, type=StatCache)
-    return StatCache()
+    if blake3(body).digest() != checksum:
+        raise msgspec.DecodeError("wrong checksum")
+    return msgspec.msgpack.decode(body, type=StatCache)
+
+
+def _write(path: Path, cache: StatCache, *, sync: bool) -> OSError | None:
+    """Write a file, and remove its siblings that are no longer used."""
+    body = msgspec.msgpack.encode(cache)
+    try:
+        make_private_directories(path.parent)
+        write_private_file(path, blake3(body).digest() + body, sync=sync)
+    except OSError as error:
+        return error
+    with suppress(OSError):
+        _remove_unused(path.parent)
+    return None
 
 
 def _remove_unused(directory: Path) -> None:
     for path in islice(directory.iterdir(), _MAX_EXAMINED_CACHES):
         if path.stat().st_mtime < time.time() - MAX_UNUSED_S:
-            path.unlink()
+            if _may_protect_files(path):
+                os.utime(path)  # So that we do not read it at every save.
+            else:
+                path.unlink()
+
+
+def _may_protect_files(path: Path) -> bool:
+    try:
+        return bool((_read(path) or StatCache()).foreign_paths)
+    except msgspec.DecodeError:
+        return not path.name.startswith((".", "import-", "send-"))

@@ -442,3 +442,61 @@ def test_unreadable_record_stops_delete_and_is_not_replaced(
         daemon.cache.export("model", data)
     with pytest.raises(UsageError):
         daemon.cache.export("model", data, delete=True)
+
+
+@pytest.fixture
+def guarded(daemon: EmbeddedDaemon, tmp_path: Path) -> Path:
+    """Return an output in which only the record tells that "thesis" is the user's own."""
+    publish(daemon, "config.json")
+    output = fill(tmp_path / "output", "thesis")
+    daemon.cache.export("model", output, overwrite=True)
+    return output
+
+
+def list_notes(daemon: EmbeddedDaemon, directory: str) -> list[Path]:
+    return list((daemon.home.checkouts_path / directory).iterdir())
+
+
+@pytest.mark.parametrize("is_of_earlier_build", [False, True])
+@pytest.mark.parametrize("is_exported_again", [False, True])
+def test_delete_refuses_when_record_is_damaged(
+    run: RunCli,
+    daemon: EmbeddedDaemon,
+    guarded: Path,
+    is_of_earlier_build: bool,
+    is_exported_again: bool,
+) -> None:
+    for path in list_notes(daemon, "delete-records") + list_notes(daemon, "stat-cache"):
+        path.write_bytes(b"")
+    if is_of_earlier_build:
+        shutil.rmtree(daemon.home.checkouts_path / "delete-records")
+    command = ("export", "model", str(guarded))
+    if is_exported_again:
+        assert run(*command).code == 0
+    assert "--force" in run("--json", *command, "--delete").error["hint"]
+    assert run(*command, "--delete", "--force", "--dry-run").code == 0
+    assert (guarded / "thesis").exists()
+    assert run(*command, "--delete", "--force").code == 0
+    assert run(*command, "--delete").code == 0
+
+
+@pytest.mark.parametrize("lost", ["stat-cache", "delete-records"])  # An earlier build has one.
+def test_delete_spares_foreign_file_when_one_note_is_missing_and_other_is_old(
+    run: RunCli, daemon: EmbeddedDaemon, guarded: Path, tmp_path: Path, lost: str
+) -> None:
+    for path in list_notes(daemon, "delete-records") + list_notes(daemon, "stat-cache"):
+        os.utime(path, (0, 0))
+    shutil.rmtree(daemon.home.checkouts_path / lost)
+    daemon.cache.export("model", tmp_path / "other")  # This removes the unused notes.
+    assert run("export", "model", str(guarded), "--delete").code == UsageError.exit_code
+
+
+def test_record_is_synced_when_it_changes(
+    daemon: EmbeddedDaemon, guarded: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    synced: list[int] = []
+    monkeypatch.setattr(os, "fsync", lambda fd: synced.append(os.fstat(fd).st_ino))
+    publish(daemon, "config.json", "weights")
+    daemon.cache.export("model", guarded)
+    (record,) = list_notes(daemon, "delete-records")
+    assert record.stat().st_ino in synced

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from gossipcache.files.stat_cache import CachedFile, FileStamp, StatCache
-from gossipcache.files.stat_cache_files import StatCacheFile
+from gossipcache.files.stat_cache_files import DeleteRecordFile, StatCacheFile
 from gossipcache.home.directory import Home
 
 CACHE = StatCache({b"a/b": CachedFile(FileStamp(1, 2, 3, 4), b"id")}, b"base")
@@ -67,4 +67,4 @@ def test_record_keeps_foreign_paths_when_cache_directory_becomes_read_only(
     home = Home(tmp_path / "home", is_default=True)
     StatCacheFile(home, "export", "/model").save(StatCache(foreign_paths=(b"notes",)))
     monkeypatch.setattr(os, "access", lambda *_: False)
-    assert StatCacheFile(home, "export", "/model").load_record().foreign_paths == (b"notes",)
+    assert DeleteRecordFile(home, "/model").load().foreign_paths == (b"notes",)
