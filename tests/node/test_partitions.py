@@ -225,7 +225,7 @@ def test_read_warns_or_fails_when_degraded() -> None:
             assert NO_QUORUM_WARNING in (await world.stat("n2", "model")).warnings
             with pytest.raises(QuorumLost):
                 await read_content(world, "n2", "model", consistent=True)
-            with pytest.raises(EntryNotFound):
+            with pytest.raises(QuorumLost):
                 await read_content(world, "n2", "absent")
         assert not (await world.export("n2", "model")).warnings
 

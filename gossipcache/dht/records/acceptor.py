@@ -117,6 +117,8 @@ class AcceptorState(CompactRecord, frozen=True):
     """The highest version of any purged record."""
     is_stale: bool = False
     """Whether our records date from before we were removed from the ring."""
+    is_survivor: bool = False
+    """Whether we were running when the other member of a ring of two went offline."""
 
 
 @dataclass
@@ -205,6 +207,10 @@ class Acceptor:
     def ring(self) -> VersionedRing:
         """The ring that this acceptor has adopted."""
         return self.state.ring
+
+    def set_survivor(self, is_survivor: bool) -> None:
+        if is_survivor != self.state.is_survivor:
+            self._update_state(is_survivor=is_survivor)
 
     # Persistence
 

@@ -29,7 +29,10 @@ from gossipcache.dht.records.acceptor import quorum_size
 from gossipcache.dht.records.clock import ClusterClock, estimate_remote_time
 from gossipcache.dht.records.epoch import get_epoch_counter
 from gossipcache.dht.records.merge import WritePermissions, merge_records
-from gossipcache.dht.records.proposer import compute_backoff_s, make_quorum_timeout_error
+from gossipcache.dht.records.proposer import (
+    compute_backoff_s,
+    make_quorum_timeout_error,
+)
 from gossipcache.dht.records.reads import (
     Confirmed,
     Degraded,
@@ -151,7 +154,7 @@ class TaskListPage:
     unresponsive: tuple[NodeId, ...]
     """The schedulers that did not respond. Empty unless the listing may be incomplete."""
     is_degraded: bool = False
-    """Whether some records are degraded, so that the listing may be incomplete or out of date."""
+    """Whether some records are degraded, so that no quorum has vouched for the listing."""
 
 
 @dataclass
@@ -179,6 +182,12 @@ class LocalReplicaStatus(Protocol):
 
     @property
     def ring(self) -> VersionedRing: ...
+
+    @property
+    def is_one_of_two(self) -> bool: ...
+
+    @property
+    def has_every_write(self) -> bool: ...
 
     async def wait_synced(self) -> None: ...
 
@@ -249,6 +258,12 @@ class RecordClient:
         # Prefer the agreed ring, because the member list lags behind it.
         members = self.local_replica.ring.members or self.directory.ring().members
         return quorum_size(members[:RECORD_REPLICAS])
+
+    def is_conclusive(self, read: RecordRead | None) -> bool:
+        """Return whether something that `read` lacks can be reported as absent."""
+        if isinstance(read, Degraded):
+            return self.local_replica.has_every_write
+        return not isinstance(read, Unreachable)
 
     # Reading
 
@@ -443,12 +458,14 @@ class RecordClient:
             schedulers, ListTasksRequest(prefix=prefix, after=after)
         )
         missing = tuple(node for node in schedulers if node not in responses)
-        offline = {node for response in responses.values() for node in response.offline}
-        unresponsive = (*(missing if len(missing) > 1 else ()), *sorted(offline))
+        unresponsive = missing if len(missing) > 1 else ()
+        is_degraded = any(response.is_degraded for response in responses.values())
+        if is_degraded and not self.local_replica.has_every_write:
+            offline = {node for response in responses.values() for node in response.offline}
+            unresponsive = tuple(sorted({*missing, *offline}))
         listings, until = _merge_pages(responses.values())
         if len(responses) > 1 and not unresponsive:
             await self._remove_deleted(listings)
-        is_degraded = any(response.is_degraded for response in responses.values())
         newest = tuple(rows[0] for rows in listings.values())
         return TaskListPage(newest, until, unresponsive, is_degraded)
 

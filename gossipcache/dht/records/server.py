@@ -64,7 +64,6 @@ from gossipcache.dht.records.task_record import (
     encode_record,
 )
 from gossipcache.dht.records.wal import WriteAheadLog
-from gossipcache.dht.ring import RECORD_REPLICAS
 from gossipcache.errors import (
     GossipcacheError,
     IntegrityError,
@@ -242,6 +241,8 @@ class RecordServer:
 
     def _reset_paxos_state(self) -> None:
         self.acceptor = Acceptor(self.me)
+        self._has_met_others = False
+        """Whether we have exchanged a message with another scheduler since we started."""
         self._names = NameTable(self.acceptor, self._get_offer)
         self._log = WriteAheadLog(
             self.env,
@@ -334,6 +335,31 @@ class RecordServer:
         return self.is_active and self._reconfigurer.is_degraded()
 
     @property
+    def is_one_of_two(self) -> bool:
+        """Whether the ring consists of this scheduler and one other."""
+        return len(self.ring.members) == 2 and self.me in self.ring.members
+
+    @property
+    def has_every_write(self) -> bool:
+        """Whether this scheduler can tell what exists, even if it has no quorum.
+
+        Every quorum of two includes it, so it has all confirmed writes. But if it was the first to
+        go offline, the other may have accepted provisional ones.
+        """
+        state = self.acceptor.state
+        # If a proposed ring was chosen, it may have quorums without us.
+        if not self.is_one_of_two or not state.is_ready or state.next_ring.value:
+            return False
+        return self._has_met_others or state.is_survivor
+
+    def _record_survival(self) -> None:
+        """Remember across restarts whether the other of two schedulers went offline before us."""
+        if self._has_met_others:
+            offline = self.list_offline_members()
+            is_last = bool(offline) and self.me not in offline
+            self.acceptor.set_survivor(self.is_one_of_two and is_last)
+
+    @property
     def is_needed(self) -> bool:
         """Whether the ring may store records on this node."""
         return self.is_active and self.me in self._reconfigurer.list_needed_members()
@@ -392,6 +418,7 @@ class RecordServer:
                     node, message, message_type, MAX_ROUND_TRIP_S
                 )
                 self._round_trips.record_response(sent_at)
+                self._has_met_others |= node != self.me
                 if isinstance(response, PaxosResponse):
                     now, local_s = trio.current_time(), self.env.wall_time()
                     wall_s = estimate_remote_time(response.wall_s, local_s, now - sent_at)
@@ -431,6 +458,7 @@ class RecordServer:
             raise NotReady("scheduler is starting or stopping")
         if self._log.fault:
             raise NotReady(f"the scheduler's disk is {self._log.fault}")
+        self._has_met_others |= peer.node_id != self.me
         proposals = message.proposals if isinstance(message, PaxosAcceptRequest) else ()
         before = {
             proposal.key: self.acceptor.get_register(proposal.key)
@@ -484,6 +512,7 @@ class RecordServer:
             self._wakeup = wakeup = trio.Event()
             ring = self.acceptor.ring
             await self._reconfigurer.step(self.env.wall_time())
+            self._record_survival()
             await self._log.commit()
             state = self.acceptor.state
             if reset_count != self.acceptor.reset_count:
@@ -704,8 +733,7 @@ class RecordServer:
         # With a disk fault we count as offline ourselves, but our records are in this page.
         others = (node for node in self._reconfigurer.list_offline_members() if node != self.me)
         offline = tuple(others) if is_degraded else ()
-        is_incomplete = len(offline) >= min(RECORD_REPLICAS, len(self.acceptor.ring.members))
-        return replace(page, is_degraded=is_degraded, offline=offline if is_incomplete else ())
+        return replace(page, is_degraded=is_degraded, offline=offline)
 
     async def _handle_list_changes(
         self, _peer: Peer, _message: ListChangesRequest

@@ -338,7 +338,7 @@ def test_missing_name_is_not_ruled_out_when_node_is_cut_off(nodes: int, peers: i
 
 
 @pytest.mark.slow
-def test_stat_qualifies_miss_when_isolated() -> None:
+def test_stat_reports_no_miss_when_isolated() -> None:
     async def test(world: SimCluster) -> None:
         await FaultInjector(world).inject(Isolation(node="n1", for_s=FOREVER_S))
         await trio.sleep(60.0)
@@ -346,7 +346,7 @@ def test_stat_qualifies_miss_when_isolated() -> None:
             lambda: world.run_on_node("n1", lambda node: node.stat(query("report")))
         )
         assert "offline" in stat.text
-        assert stat.code == 3
+        assert stat.code == TimedOut.exit_code
 
     run_in_cluster(test)
 
