@@ -144,9 +144,13 @@ class HubMirror:
         commit = await self._fetch_once(key, token, fetch)
         may_refresh = revision != commit.id and not self._responses.is_origin_slow
         if may_refresh and await self._find(key, REVISION_CACHE_TTL_S) is None:
-            refresh = partial(self._refresh, key, commit, fetch)
-            with trio.move_on_after(MAX_RESPONSE_DELAY_S), suppress(GossipcacheError):
-                commit = await self._refreshes.start((*key, token), refresh).wait()
+            refresh = partial(self._refresh, origin, repository, revision, commit, token)
+            try:
+                with trio.move_on_after(MAX_RESPONSE_DELAY_S):
+                    commit = await self._refreshes.start((*key, token), refresh).wait()
+            except GossipcacheError as error:
+                if _is_revision_missing(error):
+                    raise
         commit = await self._add_files(origin, repository, commit, path, token)
         if commit.is_restricted:
             path = path if path in commit.files else commit.largest_path
@@ -155,7 +159,9 @@ class HubMirror:
 
     async def _find(self, key: MirrorKey, max_age_s: float = math.inf) -> Commit | None:
         signed = await self._responses.find(key)
-        if signed is not None and self._responses.get_age_s(signed) <= max_age_s:
+        if signed is None or not signed.manifest.size:  # The upstream has deleted the revision.
+            return None
+        if self._responses.get_age_s(signed) <= max_age_s:
             with suppress(NodeUnreachable, NotFound):  # It has been evicted.
                 return await self._read_commit(signed)
         return None
@@ -190,17 +196,26 @@ class HubMirror:
             await self._add_files(origin, repository, commit, "", token)
         return commit
 
-    async def _refresh(self, key: MirrorKey, known: Commit, fetch: _CommitFetch) -> Commit:
-        """Check the upstream for a newer commit on a branch."""
+    async def _refresh(
+        self, origin: UpstreamHub, repository: Repository, revision: str, known: Commit, token: str
+    ) -> Commit:
+        """Check the upstream for a newer commit on a branch, and whether it is still public."""
+        key = build_revision_key(repository, revision)
         # Renewing first keeps other gateways from querying too. But a caller without access must
         # not postpone the refresh for those who have it.
         if not known.is_restricted:
             await self._store(key, known)
         try:
-            commit = await fetch()
-        except HubAccessDenied:
+            commit = await self._fetch_revision(origin, repository, revision, token)
+        except (HubAccessDenied, HubNotFound) as error:
+            if _is_revision_missing(error):
+                await self._responses.store(key, b"")
+                raise
             if known.is_restricted:
                 raise
+            if token:  # A token that has expired must not close the repository to everyone.
+                return await self._refresh(origin, repository, revision, known, "")
+            # The Hub gives the same answer for a private repository as for a deleted one.
             commit = replace(known, is_restricted=True)
         return await self._store(key, commit)
 
@@ -272,6 +287,10 @@ class HubMirror:
             commit = replace(commit, is_restricted=True)
             await self._authorize(origin, repository, commit, path, token)
             await self.send_file(exchange, repository, commit, path, headers)
+
+
+def _is_revision_missing(error: GossipcacheError) -> bool:
+    return isinstance(error, HubNotFound) and error.hub_error_code == "RevisionNotFound"
 
 
 def build_revision_key(repository: Repository, revision: str) -> MirrorKey:
