@@ -14,28 +14,28 @@ from urllib.parse import quote, unquote, urlsplit
 
 from msgspec.structs import replace
 
-from gossipcache.errors import EntryNotFound, NotFound, NotPermitted, UsageError
+from gossipcache.errors import Conflict, EntryNotFound, NotFound, NotPermitted, UsageError
 from gossipcache.gateway.context import FrontendContext
 from gossipcache.gateway.frontend import Frontend
+from gossipcache.gateway.listing import PathLister
 from gossipcache.gateway.objects import CACHE_TTL_S, SANDBOX_HEADER, check_public_name, format_etag
 from gossipcache.gateway.paths import (
     PathInfo,
     PathResolver,
     build_metadata,
     make_no_such_file_error,
-    matches_etag,
 )
+from gossipcache.httpd.conditions import check_unchanged
 from gossipcache.httpd.exchange import Exchange
 from gossipcache.httpd.ranges import send_content
-from gossipcache.model.ids import is_digest_cid, normalize_cid
-from gossipcache.requests import CopyRequest, DeleteRequest, ImportRequest, TaskQuery
+from gossipcache.model.hints import format_command
+from gossipcache.model.ids import is_digest_cid, is_in_build_cache, list_parent_names, normalize_cid
+from gossipcache.requests import CopyRequest, ImportRequest, TaskQuery
 
 URL_PREFIX = "/cache/"
 HTML_HEADER = ("content-type", "text/html; charset=utf-8")
 XML_HEADER = ("content-type", "application/xml; charset=utf-8")
 ALLOW_HEADER = ("allow", "GET, HEAD, PUT, DELETE, OPTIONS, PROPFIND, MKCOL, COPY, MOVE")
-BUILD_CACHE_PREFIX = "build-cache/"
-"""Uploads under this prefix are disposable: they expire, and are evicted to make room."""
 _CAS_PATH_PATTERN = re.compile(r"cas/([0-9a-fA-F]{64})")
 
 
@@ -47,6 +47,7 @@ class WebDavFrontend(Frontend):
     def __init__(self, context: FrontendContext) -> None:
         super().__init__(context)
         self._paths = PathResolver(context)
+        self._lister = PathLister(context.objects)
 
     async def handle_request(self, exchange: Exchange) -> None:
         request = exchange.request
@@ -61,9 +62,7 @@ class WebDavFrontend(Frontend):
             case "PUT" if names_file:
                 await self._put_file(exchange, path)
             case "DELETE" if names_file and is_mutable:
-                if not await self._paths.delete(path, request.headers):
-                    raise make_no_such_file_error(path)
-                await exchange.respond(204)
+                await self._delete_file(exchange, path)
             case "COPY" | "MOVE" if path and (is_mutable or request.method == "COPY"):
                 await self._copy_file(exchange, path)
             case "OPTIONS":
@@ -80,27 +79,27 @@ class WebDavFrontend(Frontend):
             await self._send_file(exchange, path)
         except NotFound:
             # Misses are frequent in a build cache, and a listing involves every scheduler.
-            is_miss = _is_disposable(path) or exchange.response_started
-            if is_miss or not await self._paths.has_entries(f"{path}/"):
+            is_miss = is_in_build_cache(path) or exchange.response_started
+            if is_miss or not await self._lister.has_entries(f"{path}/"):
                 raise
             await exchange.respond(301, b"", [("location", _build_href(f"{path}/"))])
 
     async def _send_file(self, exchange: Exchange, path: str) -> None:
         request = exchange.request
         async with self._paths.open_for_request(request, path) as (info, reader):
-            if matches_etag(request.headers.get("if-none-match"), info.etag):
-                await exchange.respond(304, b"", [("etag", info.etag)])
-                return
             headers = [
                 SANDBOX_HEADER,
                 ("content-type", info.content_type),
                 ("last-modified", info.last_modified),
             ]
             open_range = None if reader is None else partial(self.objects.stream, reader)
-            await send_content(exchange, info.size, info.etag, headers, open_range)
+            await send_content(
+                exchange, info.size, info.etag, headers, open_range, modified_at=info.modified_at
+            )
 
     async def _handle_get_directory(self, exchange: Exchange, path: str) -> None:
         if exchange.request.has_trailing_slash:
+            check_unchanged(exchange.request.headers)
             await self._send_directory_page(exchange, path and f"{path}/")
         else:
             await exchange.respond(301, b"", [("location", URL_PREFIX)])
@@ -119,11 +118,23 @@ class WebDavFrontend(Frontend):
             request = replace(
                 request, replace=True, metadata=build_metadata(stored), **condition._asdict()
             )
-        if _is_disposable(path):
+        if is_in_build_cache(path):
             request = replace(request, retention="cache", ttl_s=CACHE_TTL_S)
         async with aclosing(exchange.iter_body()) as body:
             result = await self.objects.put(request, body)
         await exchange.respond(201, b"", [("etag", format_etag(result.digest))])
+
+    async def _delete_file(self, exchange: Exchange, path: str) -> None:
+        if await self._paths.delete(path, exchange.request.headers):
+            await exchange.respond(204)
+            return
+        signed = await self.objects.find(TaskQuery(path))
+        if signed is None or signed.manifest.kind != "tree":
+            raise make_no_such_file_error(path)
+        raise Conflict(
+            f"cannot delete {path!r}: it is a directory",
+            f"run {format_command('delete', path)} to delete all of it",
+        )
 
     async def _copy_file(self, exchange: Exchange, source: str) -> None:
         """Handle COPY and MOVE (RFC 4918, 9.8 and 9.9) for a file or an imported directory."""
@@ -132,13 +143,11 @@ class WebDavFrontend(Frontend):
             raise UsageError("conditional copies are not supported", "use `Overwrite: F` instead")
         destination = _parse_destination(headers.get("destination", ""))
         is_move = exchange.request.method == "MOVE"
-        # A moved file would stay disposable, whereas a copy is kept.
-        leaves_build_cache = _is_disposable(source) and not _is_disposable(destination)
         request = CopyRequest(
             TaskQuery(source),
             destination,
             replace=True,
-            move=is_move and not leaves_build_cache,
+            move=is_move,
             if_digest="none" if headers.get("overwrite", "").upper() == "F" else None,
         )
         if request.to_name == source:
@@ -155,15 +164,13 @@ class WebDavFrontend(Frontend):
                 self.objects.stream(reader) as chunks,
             ):
                 await self.objects.put(put, chunks)
-        if is_move and leaves_build_cache:
-            await self.objects.delete(DeleteRequest(request.task))
         await exchange.respond(201)
 
     async def _send_directory_page(self, exchange: Exchange, directory: str) -> None:
         """Send an HTML page of links, which also works with `pip install --find-links`."""
         title = escape(URL_PREFIX + directory)
         lines = [f"<!DOCTYPE html><title>{title}</title><h1>{title}</h1><pre>"]
-        async for entry in self._paths.iter_entries(directory, delimiter="/"):
+        async for entry in self._lister.iter_entries(directory, delimiter="/"):
             name = entry.path[len(directory) :]
             details = "" if entry.is_directory else f"  {entry.size} bytes  {entry.last_modified}"
             lines.append(f'<a href="./{quote(name)}">{escape(name)}</a>{details}')
@@ -175,16 +182,29 @@ class WebDavFrontend(Frontend):
         file = await self._paths.find(path) if names_file else None
         if file is not None:
             entries = [file]
-        elif not names_file or await self._paths.has_entries(directory):
+        elif not names_file or await self._lister.has_entries(directory):
             entries = [PathInfo(directory, 0)]
-            if exchange.request.headers.get("depth") != "0":
-                children = self._paths.iter_entries(directory, delimiter="/")
-                entries += [entry async for entry in children if entry.path != directory]
+            entries += await self._list_members(directory, exchange.request.headers.get("depth"))
         else:
             raise make_no_such_file_error(path)
         rows = "".join(map(_format_propfind_entry, entries))
         text = '<?xml version="1.0" encoding="utf-8"?><D:multistatus xmlns:D="DAV:">'
         await exchange.respond(207, f"{text}{rows}</D:multistatus>".encode(), [XML_HEADER])
+
+    async def _list_members(self, directory: str, depth: str | None) -> list[PathInfo]:
+        """Return what is in a directory, down to `depth`. The default is "infinity"."""
+        if depth == "0":
+            return []
+        members: dict[str, PathInfo] = {}
+        delimiter = "/" if depth == "1" else ""
+        async for entry in self._lister.iter_entries(directory, delimiter=delimiter):
+            for parent in reversed(list_parent_names(entry.path)):
+                if len(parent) >= len(directory):
+                    members.setdefault(f"{parent}/", PathInfo(f"{parent}/", entry.created_at))
+            if entry.path != directory:
+                is_marker = entry.path.endswith("/")  # As S3 clients make for an empty folder.
+                members[entry.path] = PathInfo(entry.path, entry.created_at) if is_marker else entry
+        return list(members.values())
 
 
 def _format_propfind_entry(entry: PathInfo) -> str:
@@ -219,10 +239,6 @@ def _parse_destination(url: str) -> str:
         if path.startswith(URL_PREFIX):
             return _parse_path(path.removeprefix(URL_PREFIX))
     raise UsageError(f"invalid Destination: {url!r}", f"use a URL under {URL_PREFIX}")
-
-
-def _is_disposable(path: str) -> bool:
-    return path.startswith(BUILD_CACHE_PREFIX)
 
 
 def _build_href(path: str) -> str:

@@ -451,13 +451,40 @@ def test_aws(signed_gateways: Gateways, files: Path, tmp_path: Path) -> None:
     assert "aws" not in run(*one, "ls")
 
 
-def test_aws_downloads_imported_directory(
+def test_aws_syncs_and_spares_imported_directory(
     signed_gateways: Gateways, files: Path, tmp_path: Path
 ) -> None:
     one, two = signed_gateways
     one.node.import_file(files, "imported/model")
-    run("aws", "--endpoint-url", s3_endpoint(two), "s3", "sync", "s3://imported/model", tmp_path)
-    assert_same_tree(files, tmp_path)
+    aws = "aws", "--endpoint-url", s3_endpoint(two), "s3"
+    run(*aws, "sync", "s3://imported/model", tmp_path / "model")
+    assert_same_tree(files, tmp_path / "model")
+    run(*aws, "rm", "s3://imported/model")
+    with pytest.raises(AssertionError, match="Conflict"):
+        run(*aws, "cp", files / "large", "s3://imported/model")
+    run(*aws, "sync", "--delete", "--page-size", "1", "s3://imported", tmp_path)
+    assert_same_tree(files, tmp_path / "model")
+
+
+@pytest.mark.usefixtures("signed_gateways")  # For the credentials.
+def test_clients_upload_when_other_of_two_machines_is_off(
+    files: Path, layout: Path, tmp_path: Path
+) -> None:
+    with cluster(nodes=2, settings={"gateway.listen": "127.0.0.1:0"}) as (lost, survivor):
+        lost.kill()
+        gateway = GatewayClient(survivor)
+        aws = "aws", "--endpoint-url", s3_endpoint(gateway), "s3"
+        run(*aws, "mb", "s3://alone")
+        run(*aws, "sync", files, "s3://alone/aws")
+        remote = f':s3,provider=Other,env_auth,endpoint="{s3_endpoint(gateway)}":alone'
+        run("rclone", "copy", files, f"{remote}/rclone")
+        run(*aws, "sync", "s3://alone", tmp_path / "copy")
+        for name in ("aws", "rclone"):
+            assert_same_tree(files, tmp_path / "copy" / name)
+        image = f"docker://{gateway.address}/app:v1"
+        run(
+            "skopeo", "--insecure-policy", "copy", "--dest-tls-verify=false", f"oci:{layout}", image
+        )
 
 
 def test_aws_sync_updates_file_of_the_same_size_with_exact_timestamps(
@@ -658,6 +685,19 @@ def test_pyarrow(signed_gateways: Gateways) -> None:
     table = arrow.table({"number": range(2_000_000)})
     parquet.write_table(table, "arrow/table.parquet", filesystem=one)
     assert parquet.read_table("arrow/table.parquet", filesystem=two).equals(table)
+
+
+def test_pyarrow_reads_table_with_imported_partition(
+    signed_gateways: Gateways, tmp_path: Path
+) -> None:
+    arrow = pytest.importorskip("pyarrow")
+    fs, parquet = pytest.importorskip("pyarrow.fs"), pytest.importorskip("pyarrow.parquet")
+    one, two = signed_gateways
+    parquet.write_table(arrow.table({"number": range(10)}), tmp_path / "part.parquet")
+    one.node.import_file(tmp_path, "tables/sales/day=1")
+    one.node.import_file(tmp_path / "part.parquet", "tables/sales/day=2/part.parquet")
+    s3 = fs.S3FileSystem(endpoint_override=f"{two.address}/s3", scheme="http", region="us-east-1")
+    assert parquet.read_table("tables/sales", filesystem=s3).num_rows == 20
 
 
 STREAM_TENSORS = """

@@ -154,8 +154,9 @@ def test_directory_name_hides_file_of_shorter_directory(reader: GatewayClient) -
     assert "set/covered/x" in files.find("set")
     assert reader("GET", "/s3/set/covered").status == 404
     keys = xml_texts(reader("GET", "/s3/set"), "Key")
-    assert "plain" in keys
-    assert not {"covered", "nested/y"} & set(keys)
+    linked = [f"{top}/{path}" for top in ("alias", "sub") for path in ("deep/large", "run", "up")]
+    others = ["covered/x", "deleted", "hidden", "link", "nested/x", "plain", "under", "under/x"]
+    assert keys == sorted(linked + others)
 
 
 def test_constraints_do_not_change_what_path_means(reader: GatewayClient, tmp_path: Path) -> None:
@@ -232,3 +233,11 @@ def test_name_cannot_hide_file_when_directory_is_named_by_digest(
         two.copy("forged", path)
     assert gateways[1]("PUT", f"/cache/{path}", b"forged").status >= 400
     assert one.read(path) == two.read(path) == b"genuine"
+
+
+def test_listing_ends_when_symlinks_form_loops(gateways: Gateways, tmp_path: Path) -> None:
+    write_files(tmp_path, {"a/1": b"", "b/2": b""})
+    for name, target in {"a/self": ".", "a/to": "../b", "b/to": "../a", "top": "."}.items():
+        (tmp_path / name).symlink_to(target)
+    gateways[0].node.import_file(tmp_path, "loops")
+    assert xml_texts(gateways[1]("GET", "/s3/loops"), "Key") == ["a/1", "a/to/2", "b/2", "b/to/1"]

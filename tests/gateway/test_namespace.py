@@ -74,9 +74,10 @@ def test_get_serves_file_inside_directory(gateways: Gateways, frontend: str) -> 
 
 
 @pytest.mark.usefixtures("directory")
-def test_listing_expands_directory_only_when_prefix_is_inside(gateways: Gateways) -> None:
+def test_listing_expands_directory(gateways: Gateways) -> None:
     _, two = gateways
-    assert list_keys(two, "") == list_keys(two, "delimiter=/") == ["model.txt", "model/", "model0"]
+    assert list_keys(two, "") == ["model.txt", *(f"model/{name}" for name in FILES), "model0"]
+    assert list_keys(two, "delimiter=/") == ["model.txt", "model/", "model0"]
     assert list_keys(two, "prefix=model/") == [f"model/{name}" for name in FILES]
     assert list_keys(two, "prefix=model/sub/&delimiter=/") == ["model/sub/b", "model/sub/deep/"]
     (etag,) = xml_texts(two("GET", "/s3/trees?prefix=model/a"), "ETag")
@@ -95,12 +96,53 @@ def test_image_manifest_is_file_and_not_directory(gateways: Gateways, tmp_path: 
     assert (tmp_path / "manifest").read_bytes() == b"{}"
 
 
-def test_task_shadows_file_inside_directory(gateways: Gateways, directory: Path) -> None:
+@pytest.mark.slow
+def test_listing_fails_when_directory_is_replaced_between_pages(
+    gateways: Gateways, directory: Path
+) -> None:
     one, two = gateways
-    one.node.import_file(directory, "shadowed")
-    assert one("PUT", "/s3/shadowed/a.txt", b"newer").status == 200
-    assert two("GET", "/cache/shadowed/a.txt").body == b"newer"
-    assert xml_texts(two("GET", "/s3/shadowed?prefix=a"), "Size") == ["5"]
+    one.node.import_file(directory, "paged/model")
+    url = "/s3/paged?list-type=2&max-keys=1"
+    (token,) = xml_texts(two("GET", url), "NextContinuationToken")
+    assert xml_texts(one("GET", f"{url}&continuation-token={token}"), "Key") == ["model/empty"]
+    one.node.import_file(directory / "sub", "paged/model", replace=True)
+    assert two("GET", f"{url}&continuation-token={token}").status == 409
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("directory")
+@pytest.mark.parametrize("target", ["trees/model", "trees/model/a.txt", "trees/model/new"])
+@pytest.mark.parametrize("headers", [{}, {"If-None-Match": '"other"'}], ids=["plain", "if"])
+def test_write_is_refused_when_directory_is_in_the_way(
+    gateways: Gateways, target: str, headers: dict[str, str]
+) -> None:
+    _, two = gateways
+    (upload_id,) = xml_texts(two("POST", f"/s3/{target}?uploads"), "UploadId")
+    upload = f"/s3/{target}?uploadId={upload_id}"
+    etag = two("PUT", f"{upload}&partNumber=1", b"part").headers["etag"]
+    parts = f"<Complete><Part><PartNumber>1</PartNumber><ETag>{etag}</ETag></Part></Complete>"
+    destination = {"Destination": f"/cache/{target}"}
+    responses = [
+        two("PUT", f"/s3/{target}", b"notes", headers),
+        two("PUT", f"/s3/{target}", None, {"x-amz-copy-source": "trees/model0", **headers}),
+        two("POST", upload, parts.encode(), headers),
+        two("PUT", f"/cache/{target}", b"notes", headers),
+        two("COPY", "/cache/trees/model0", None, destination),
+        two("COPY", "/cache/trees/model/empty", None, destination),
+        two("MOVE", "/cache/trees/model0", None, destination),
+    ]
+    assert [response.status for response in responses] == [409] * len(responses)
+    assert (two.node.read("trees/model/a.txt"), two.node.read("trees/model0")) == (b"a", b"data")
+
+
+@pytest.mark.usefixtures("directory")
+def test_delete_spares_directory(gateways: Gateways) -> None:
+    _, two = gateways
+    assert two("DELETE", "/s3/trees/model").status == 204
+    deletion = b"<Delete><Object><Key>model</Key></Object></Delete>"
+    assert xml_texts(two("POST", "/s3/trees?delete", deletion), "Key") == ["model"]
+    assert two("DELETE", "/cache/trees/model").status == 409
+    assert two.node.read("trees/model/a.txt") == b"a"
 
 
 @pytest.mark.usefixtures("directory")
@@ -113,14 +155,18 @@ def test_copy_extracts_file_from_directory(gateways: Gateways) -> None:
     assert one.node.read("extracted/s3") == one.node.read("extracted/dav") == FILES["sub/b"]
 
 
-def test_listing_succeeds_when_entry_has_no_copy(gateways: Gateways, directory: Path) -> None:
+@pytest.mark.slow
+def test_listing_fails_only_when_it_needs_directory_without_copy(
+    gateways: Gateways, directory: Path
+) -> None:
     one, two = gateways
     one.node.import_bytes(os.urandom(10), "lost/file")
     one.node.import_file(directory / "sub", "lost/directory")
     for cid in ("lost/file", "lost/directory"):
         one.node.delete(cid, local=True, force=True)
-    listed = two("GET", "/s3/lost")
+    listed = two("GET", "/s3/lost?delimiter=/")
     assert xml_texts(listed, "Key") + xml_texts(listed, "Prefix")[1:] == ["file", "directory/"]
+    assert two("GET", "/s3/lost").status == 503, "the files of the directory are not known"
 
 
 def test_internal_tasks_are_inaccessible(gateways: Gateways) -> None:

@@ -20,5 +20,5 @@ async def test_conditional_delete_fails_when_name_changes_after_the_check(outcom
     with pytest.raises(PreconditionFailed):
         await PathResolver(Mock(objects=objects)).delete(signed.manifest.cid, headers)
 
-    [request] = objects.delete.call_args.args
-    assert request.task.digest == signed.manifest.digest
+    [query] = objects.delete.call_args.args
+    assert query.digest == signed.manifest.digest

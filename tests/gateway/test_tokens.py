@@ -234,7 +234,8 @@ def test_request_is_refused_when_body_names_entry_outside_prefix(node: LocalNode
 
 def test_listings_omit_names_outside_prefix(node: LocalNode) -> None:
     team, logs = TokenClient(node, "team"), TokenClient(node, "logs")
-    assert xml_texts(team("PROPFIND", "/cache/"), "href") == ["/cache/", "/cache/team/"]
+    top, *members = xml_texts(team("PROPFIND", "/cache/"), "href")
+    assert (top, {href.split("/")[2] for href in members}) == ("/cache/", {"team"})
     assert xml_texts(team("GET", "/s3/"), "Name") == ["team"]
     assert xml_texts(team("GET", "/s3/team?uploads"), "Key") == ["upload"]
     assert xml_texts(logs("GET", "/s3/team?uploads"), "Key") == []
@@ -242,15 +243,19 @@ def test_listings_omit_names_outside_prefix(node: LocalNode) -> None:
     assert b"file" not in logs("GET", "/cache/team/").body
 
 
-def test_directory_is_hidden_when_it_encloses_prefix(node: LocalNode, tmp_path: Path) -> None:
-    (tmp_path / "logs").mkdir()
-    (tmp_path / "logs" / "inner").write_bytes(b"data")
-    node.import_file(tmp_path, "team")
-    team, logs = TokenClient(node, "team"), TokenClient(node, "logs")
-    assert team("GET", "/cache/team/logs/inner").body == b"data"
-    assert logs("GET", "/cache/team/logs/inner").status == 404
-    assert xml_texts(logs("GET", "/s3/team?prefix=logs/"), "Key") == ["logs/today"]
-    node.delete("team")
+@pytest.mark.slow
+def test_directory_is_hidden_when_it_encloses_prefix(token_path: Path, tmp_path: Path) -> None:
+    (tmp_path / "team" / "logs").mkdir(parents=True)
+    (tmp_path / "team" / "logs" / "inner").write_bytes(b"data")
+    # The shared node has names under "team/", over which no directory can be imported.
+    with cluster(1, {"gateway.listen": "127.0.0.1:0", "gateway.tokens": str(token_path)}) as (own,):
+        own.import_file(tmp_path / "team", "team")
+        team, logs = TokenClient(own, "team"), TokenClient(own, "logs")
+        assert team("GET", "/cache/team/logs/inner").body == b"data"
+        assert xml_texts(team("GET", "/s3/team"), "Key") == ["logs/inner"]
+        assert logs("GET", "/cache/team/logs/inner").status == 404
+        for query in ("", "?prefix=logs/"):
+            assert xml_texts(logs("GET", f"/s3/team{query}"), "Key") == []
 
 
 def test_files_can_be_managed_when_inside_prefix(node: LocalNode) -> None:

@@ -5,14 +5,13 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Iterable
-from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Annotated, Any, Literal
 
 import msgspec
 
-from gossipcache.errors import NotFound, NotPermitted, UsageError
+from gossipcache.errors import Conflict, NotFound, NotPermitted, UsageError
 from gossipcache.httpd.exchange import decode_json
 from gossipcache.model.results import DirectoryFile
 from gossipcache.model.units import clamp_timestamp
@@ -142,13 +141,23 @@ def format_commit_date(timestamp: float) -> str:
 
 
 def build_directory_commit(manifest: Manifest, files: Iterable[DirectoryFile]) -> Commit:
-    """Describe an imported directory as a commit, omitting paths that the Hub does not allow."""
+    """Describe an imported directory as a commit. As in a clone, `.git` is no part of it.
+
+    Raises `Conflict` if the Hub does not allow one of the other paths.
+    """
     found: dict[str, RepoFile] = {}
     for file in files:
-        with suppress(UsageError, UnicodeError):
+        if ".git" in file.path.split("/"):
+            continue
+        try:
             validate_repo_path(file.path)
-            # Clients use the blob id only as a cache key, so any content hash will do.
-            found[file.path] = RepoFile(file.size, "", blob=derive_commit_id(file.digest))
+        except (UsageError, UnicodeError) as error:
+            raise Conflict(
+                f"cannot list {manifest.display_name}: the Hub does not allow {file.path[:100]!a}",
+                "rename the file and import its directory again, or export the directory instead",
+            ) from error
+        # Clients use the blob id only as a cache key, so any content hash will do.
+        found[file.path] = RepoFile(file.size, "", blob=derive_commit_id(file.digest))
     return Commit(found, derive_commit_id(manifest.digest), format_commit_date(manifest.created_at))
 
 

@@ -39,6 +39,8 @@ class MirroredFile:
     checksum: OriginChecksum | None
     iter_range: Callable[[int, int], AsyncGenerator[bytes, None]]
     """Fetches a half-open range from the origin."""
+    modified_at: float | None = None
+    """The Unix time since which the requested name has had this content, if that is known."""
 
     @cached_property
     def name(self) -> TaskQuery:

@@ -77,7 +77,10 @@ class FileSender:
         of `file.iter_range`.
         """
         open_range = partial(self._open_range, file) if file.size else None
-        await send_content(exchange, file.size, file.etag, [SANDBOX_HEADER, *headers], open_range)
+        headers = [SANDBOX_HEADER, *headers]
+        await send_content(
+            exchange, file.size, file.etag, headers, open_range, modified_at=file.modified_at
+        )
 
     @asynccontextmanager
     async def _open_range(

@@ -123,6 +123,7 @@ class RegistryMirror(OriginClient):
             f'"{found.digest}"',
             OriginChecksum(hashlib.sha256, bytes.fromhex(found.digest.removeprefix("sha256:"))),
             partial(self.iter_range, path, self._get_auth(name), ACCEPT_HEADERS, found.size),
+            modified_at=0 if ":" in reference else None,
         )
         headers = [("content-type", found.media_type), ("docker-content-digest", found.digest)]
         try:

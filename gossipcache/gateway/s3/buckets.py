@@ -11,10 +11,11 @@ from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass
 
-from gossipcache.errors import NoSpace, NotPermitted
+from gossipcache.errors import NoSpace, NotPermitted, QuorumLost
 from gossipcache.gateway.auth import current_token
+from gossipcache.gateway.listing import PathLister
 from gossipcache.gateway.objects import BUCKET_MARKER_PREFIX, ObjectStore
-from gossipcache.gateway.paths import PathInfo, PathResolver
+from gossipcache.gateway.paths import PathInfo
 from gossipcache.gateway.s3.bodies import BodyReader
 from gossipcache.gateway.s3.documents import (
     OWNER_XML,
@@ -34,7 +35,7 @@ from gossipcache.gateway.s3.multipart import delete_uploads
 from gossipcache.gateway.s3.operations import S3Error
 from gossipcache.gateway.s3.request import S3Request, is_bucket_name
 from gossipcache.gateway.s3.responses import send_document
-from gossipcache.requests import DeleteRequest, ImportRequest, TaskQuery
+from gossipcache.requests import ImportRequest, TaskQuery
 
 MAX_BUCKETS_PER_PAGE = 10_000
 _NOT_A_HOST_NAME_PATTERN = re.compile(r"\.[.-]|-\.|^([0-9]+\.){3}[0-9]+$")
@@ -46,7 +47,7 @@ class BucketHandlers:
     """The handlers of the operations on buckets."""
 
     objects: ObjectStore
-    paths: PathResolver
+    lister: PathLister
     bodies: BodyReader
     mirrored: Collection[str]
     """The names of the mirrored buckets."""
@@ -58,17 +59,20 @@ class BucketHandlers:
                 400, "InvalidBucketName", f"invalid bucket name: {request.bucket!r}", hint
             )
         await self.bodies.read_body(request)
-        if not await self._has_marker(request.bucket):
+        has_marker = False
+        with suppress(QuorumLost):  # Another marker does no harm.
+            has_marker = await self._has_marker(request.bucket)
+        if not has_marker:
             await self._put_marker(request.bucket)
         await request.exchange.respond(200, b"", [("location", f"/{request.bucket}")])
 
     async def delete_bucket(self, request: S3Request) -> None:
         """Delete an empty bucket and its multipart uploads."""
         bucket = request.bucket
-        if await self.paths.has_entries(f"{bucket}/"):
+        if await self.lister.has_entries(f"{bucket}/"):
             raise S3Error(409, "BucketNotEmpty", f"bucket {bucket} is not empty")
         marker = TaskQuery(_build_marker_cid(bucket))
-        if not await self.objects.delete(DeleteRequest(marker)) and not _is_confined_to(bucket):
+        if not await self.objects.delete(marker) and not _is_confined_to(bucket):
             raise _make_no_such_bucket_error(request)
         await delete_uploads(self.objects, f"{bucket}/")
         await request.exchange.respond(204)
@@ -93,7 +97,7 @@ class BucketHandlers:
         limit = parse_page_size(request.query, "max-buckets", MAX_BUCKETS_PER_PAGE)
         buckets = {
             entry.path.removesuffix("/"): entry
-            async for entry in self.paths.iter_entries("", delimiter="/")
+            async for entry in self.lister.iter_entries("", delimiter="/")
             if entry.is_directory
         }
         async for task in self.objects.iter_tasks(BUCKET_MARKER_PREFIX):
@@ -131,11 +135,15 @@ class BucketHandlers:
         is_v1 = query.get("list-type") != "2"
         token = query.get("continuation-token")
         after = query.get("marker" if is_v1 else "start-after", "")
-        start = decode_continuation_token(token) if token else after
+        key_token, _, directory_digest = (token or "").partition(".")
+        start = decode_continuation_token(key_token) if token else after
         limit, encode = parse_page_size(query, "max-keys"), get_key_encoder(query)
         entries, is_truncated = await read_page(
-            self.paths.iter_entries(
-                base + prefix, after=base + start if start else "", delimiter=delimiter
+            self.lister.iter_entries(
+                base + prefix,
+                after=base + start if start else "",
+                delimiter=delimiter,
+                directory_digest=directory_digest.replace("-", ":"),
             ),
             limit,
         )
@@ -153,11 +161,15 @@ class BucketHandlers:
         if is_v1:
             fields += format_fields(Marker=encode(after), NextMarker=last and encode(last))
         else:
+            next_token = last and encode_continuation_token(last)
+            if next_token and entries[-1].directory_digest:
+                # The pages must not join two versions of a directory.
+                next_token += "." + entries[-1].directory_digest.replace(":", "-")
             fields += format_fields(
                 KeyCount=len(entries),
                 StartAfter=encode(after) or None,
                 ContinuationToken=token,
-                NextContinuationToken=last and encode_continuation_token(last),
+                NextContinuationToken=next_token,
             )
         owner = OWNER_XML if is_v1 or query.get("fetch-owner") == "true" else ""
         rows = [format_entry(encode(one.path.removeprefix(base)), one, owner) for one in entries]
@@ -166,7 +178,7 @@ class BucketHandlers:
     async def _check_exists(self, request: S3Request) -> None:
         """Raise `S3Error` unless the bucket has a marker or an object."""
         bucket = request.bucket
-        if not await self._has_marker(bucket) and not await self.paths.has_entries(f"{bucket}/"):
+        if not await self._has_marker(bucket) and not await self.lister.has_entries(f"{bucket}/"):
             raise _make_no_such_bucket_error(request)
 
     async def retain(self, bucket: str) -> None:
@@ -176,7 +188,7 @@ class BucketHandlers:
         """
         if await self._has_marker(bucket):
             return
-        if await self.paths.has_entries(f"{bucket}/"):
+        if await self.lister.has_entries(f"{bucket}/"):
             # A node whose store is full must still be able to delete objects. So must one
             # that may write only a part of the bucket.
             with suppress(NoSpace, NotPermitted):

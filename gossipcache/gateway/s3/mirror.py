@@ -9,11 +9,11 @@ from contextlib import suppress
 from email.utils import parsedate_to_datetime
 from functools import partial
 from typing import TYPE_CHECKING
-from urllib.parse import quote, urlencode
+from urllib.parse import quote, unquote_plus, urlencode
 
 import msgspec
 import trio
-from cachetools import TTLCache
+from cachetools import LRUCache, TTLCache
 
 from gossipcache.errors import (
     GossipcacheError,
@@ -33,6 +33,7 @@ from gossipcache.gateway.mirror.sender import FileSender
 from gossipcache.gateway.objects import SANDBOX_HEADER, check_name
 from gossipcache.gateway.paths import PathInfo
 from gossipcache.gateway.s3.checksums import CHECKSUM_FACTORIES
+from gossipcache.gateway.s3.documents import parse_records
 from gossipcache.gateway.s3.metadata import select_stored_headers
 from gossipcache.gateway.s3.operations import S3Error, make_not_implemented_error
 from gossipcache.gateway.s3.reads import (
@@ -48,6 +49,7 @@ if TYPE_CHECKING:
     import httpx2
 
 MAX_FRESH_VERSIONS = 16_384
+MAX_LISTED_ETAGS = 100_000
 _REGION_SOURCES = ("region", ["AWS_REGION", "AWS_DEFAULT_REGION"], "us-east-1", None)
 """The key in ~/.aws/config, the variables and the default. botocore alone ignores AWS_REGION."""
 _REGION_PATTERN = re.compile(r"(?<=\.)[a-z]{2}(-[a-z]+)+-[0-9]+(?=\.amazonaws\.com)")
@@ -79,10 +81,13 @@ class BucketMirror(OriginClient):
         self._files = FileSender(context, "s3")
         self._responses = ResponseCache(context)
         self._auth = _AwsAuth(address)
+        self._workers = context.env.workers
         self._fresh_versions: TTLCache[str, _ObjectVersion] = TTLCache(
             MAX_FRESH_VERSIONS, context.config.s3_ttl_s, trio.current_time
         )
         """By path. Recording each revalidation in the cluster would cost a write."""
+        self._listed_etags = LRUCache[str, str](MAX_LISTED_ETAGS)
+        """By path, what the latest listing has said, unless the object was looked up since."""
 
     async def handle_request(self, request: S3Request) -> None:
         """Serve a read of the bucket, and refuse everything else."""
@@ -126,7 +131,7 @@ class BucketMirror(OriginClient):
             raise make_not_implemented_error("a key with '.' or '..' on a mirrored bucket")
         path = f"/{quote(request.path)}"
         fresh = self._fresh_versions.get(path)
-        if fresh is not None:
+        if fresh is not None and self._matches_listing(path, fresh):
             try:
                 await self._send_object(request, path, fresh)
                 return
@@ -139,7 +144,18 @@ class BucketMirror(OriginClient):
         data = await self._responses.revalidate(
             ("s3", self.bucket, self.address, path), partial(self._head, path)
         )
-        await self._send_object(request, path, decode_json(data, _ObjectVersion))
+        version = decode_json(data, _ObjectVersion)
+        if not self._matches_listing(path, version):
+            raise NodeUnreachable(
+                f"cannot read {request.path!r}: it has changed, and the origin does not respond",
+                "try again later",
+            )
+        await self._send_object(request, path, version)
+
+    def _matches_listing(self, path: str, version: _ObjectVersion) -> bool:
+        """Return whether `version` may be served. A sync would keep old bytes for good."""
+        etag = version.etag.strip('"')
+        return self._listed_etags.get(path, etag) == etag
 
     async def _send_object(self, request: S3Request, path: str, version: _ObjectVersion) -> None:
         info = PathInfo(
@@ -159,6 +175,7 @@ class BucketMirror(OriginClient):
             version.etag,
             checksum,
             partial(self.iter_range, path, self._auth, {"if-match": version.etag}, version.size),
+            info.modified_at,
         )
         try:
             await self._files.send(
@@ -184,6 +201,7 @@ class BucketMirror(OriginClient):
         metadata = dict(sorted(select_stored_headers(headers).items()))
         version = _ObjectVersion(size, etag, modified_at, metadata, _select_checksum(headers))
         self._fresh_versions[path] = version
+        self._listed_etags.pop(path, None)
         return msgspec.json.encode(version)
 
     async def _list_objects(self, request: S3Request) -> None:
@@ -198,10 +216,19 @@ class BucketMirror(OriginClient):
         path = f"/{self.bucket}?{urlencode(params, quote_via=quote)}".removesuffix("?")
 
         async def fetch() -> bytes:
-            return (await self.read(path, self._auth))[0]
+            document, _ = await self.read(path, self._auth)
+            await self._remember_listing(document, is_encoded="encoding-type" in request.query)
+            return document
 
         document = await self._responses.revalidate(("s3", self.address, path), fetch)
         await request.exchange.respond(200, document, [XML_HEADER, SANDBOX_HEADER])
+
+    async def _remember_listing(self, document: bytes, *, is_encoded: bool) -> None:
+        with suppress(S3Error):  # The client gets the document, and reports what is wrong with it.
+            (objects,) = await self._workers.run(partial(parse_records, document, "Contents"))
+            for item in objects:
+                key = unquote_plus(item.get("Key", "")) if is_encoded else item.get("Key", "")
+                self._listed_etags[quote(f"/{self.bucket}/{key}")] = item.get("ETag", "").strip('"')
 
 
 def _select_checksum(headers: Mapping[str, str]) -> tuple[str, bytes] | None:

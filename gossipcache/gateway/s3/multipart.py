@@ -24,7 +24,7 @@ from gossipcache.gateway.s3.operations import S3Error, validate_part_entry
 from gossipcache.httpd.exchange import parse_uint
 from gossipcache.model.ids import PART_PREFIX, UPLOAD_PREFIX
 from gossipcache.protocol.manifest import Manifest, SignedManifest
-from gossipcache.requests import DeleteRequest, ImportRequest, Metadata, TaskQuery
+from gossipcache.requests import ImportRequest, Metadata, TaskQuery
 from gossipcache.system.concurrency import for_each_concurrent, map_concurrent
 from gossipcache.system.filesystem import Buffer
 
@@ -91,11 +91,11 @@ class MultipartUpload:
 
     async def delete(self) -> None:
         """Delete the upload, and then as many of its parts as possible. The rest will expire."""
-        await self._objects.delete(DeleteRequest(self._query))
+        await self._objects.delete(self._query)
 
         async def delete_part(tag: str) -> None:
             with suppress(GossipcacheError):
-                await self._objects.delete(DeleteRequest(TaskQuery(self._part_cid, tag)))
+                await self._objects.delete(TaskQuery(self._part_cid, tag))
 
         with suppress(GossipcacheError):
             tags = [task.tag async for task in self._objects.iter_tasks(self._part_cid)]

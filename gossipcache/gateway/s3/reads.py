@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
 
-from gossipcache.errors import PreconditionFailed, UsageError
+from gossipcache.errors import UsageError
 from gossipcache.gateway.objects import SANDBOX_HEADER, ObjectStore
-from gossipcache.gateway.paths import PathInfo, PathResolver, is_modified_since, matches_etag
+from gossipcache.gateway.paths import PathInfo, PathResolver
 from gossipcache.gateway.s3.checksums import Checksum
 from gossipcache.gateway.s3.documents import format_element, format_fields
 from gossipcache.gateway.s3.listings import parse_page_size
@@ -23,6 +23,7 @@ from gossipcache.gateway.s3.multipart import parse_part_number
 from gossipcache.gateway.s3.operations import STORED_HEADERS, S3Error, make_not_implemented_error
 from gossipcache.gateway.s3.request import S3Request
 from gossipcache.gateway.s3.responses import send_document
+from gossipcache.httpd.conditions import check_unchanged, is_modified_since, matches_etag
 from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.ranges import requested_range, send_range
 
@@ -78,16 +79,12 @@ def evaluate_read_conditions(headers: Mapping[str, str], info: PathInfo, prefix:
     Returns False if the client's copy is up to date, and raises `PreconditionFailed` if
     a precondition fails. `prefix` is prepended to each header name.
     """
-    wanted, known = headers.get(f"{prefix}if-match"), headers.get(f"{prefix}if-none-match")
-    if wanted is not None:
-        has_changed = not matches_etag(wanted, info.etag)
-    else:
-        has_changed = bool(is_modified_since(headers.get(f"{prefix}if-unmodified-since"), info))
-    if has_changed:
-        raise PreconditionFailed("the object has changed")
+    check_unchanged(headers, info.etag, info.modified_at, prefix)
+    known = headers.get(f"{prefix}if-none-match")
     if known is not None:
         return not matches_etag(known, info.etag)
-    return is_modified_since(headers.get(f"{prefix}if-modified-since"), info) is not False
+    since = headers.get(f"{prefix}if-modified-since")
+    return is_modified_since(since, info.modified_at) is not False
 
 
 def build_object_headers(query: Mapping[str, str], info: PathInfo) -> Headers:

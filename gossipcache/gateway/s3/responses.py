@@ -8,6 +8,7 @@ from contextlib import suppress
 import trio
 
 from gossipcache.errors import (
+    Conflict,
     GossipcacheError,
     IntegrityError,
     NotFound,
@@ -83,6 +84,8 @@ def format_error(error: GossipcacheError) -> tuple[int, str]:
             status, name = 403, "AccessDenied"
         case PreconditionFailed():
             name = "PreconditionFailed"
+        case Conflict():
+            name = "Conflict"
         case NotFound():
             name = "NoSuchKey"
         case IntegrityError():

@@ -479,7 +479,8 @@ def test_mirror_stores_nothing_new_when_branch_is_unchanged(run_mirror: Scenario
     ("error", "branch_status"),
     [
         (RequestBlocked("403"), 200),
-        (HubNotFound("RepoNotFound", "404"), 200),
+        (HubNotFound("RepoNotFound", "404"), 404),
+        (HubNotFound("RevisionNotFound", "404"), 404),
         (HubAccessDenied("403"), 403),
     ],
 )
@@ -490,9 +491,16 @@ def test_mirror_serves_cached_commit_whatever_origin_says_later(
         await scenario.download(SCHEDULER, "model.py", "main")
         await trio.sleep(ORIGIN_AGE_S + 1)
         scenario.origin.error = error
-        response = await scenario.request(SCHEDULER, "/lab/model/resolve/main/model.py")
-        assert response.status == branch_status
+        for node in (SCHEDULER, SCHEDULER, OTHER_SCHEDULER, PEER):
+            response = await scenario.request(node, "/lab/model/resolve/main/model.py")
+            assert response.status == branch_status
         assert await scenario.download(OTHER_SCHEDULER, "model.py") == FILES["model.py"]
+
+        scenario.origin.error, scenario.origin.is_up = None, False
+        response = await scenario.request(SCHEDULER, "/lab/model/resolve/main/model.py")
+        assert response.status == (200 if branch_status == 200 else 503)
+        scenario.origin.is_up = True
+        assert await scenario.download(SCHEDULER, "model.py", "main") == FILES["model.py"]
 
     run_mirror(test)
 
@@ -547,11 +555,29 @@ def test_import_of_scheduler_never_answers_for_upstream_commit_id(
 
 
 @pytest.mark.slow
-def test_import_omits_path_that_hub_does_not_allow(run_mirror: ScenarioRunner) -> None:
+def test_next_page_of_listing_names_the_commit(
+    run_mirror: ScenarioRunner, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(api, "TREE_PAGE_SIZE", 1)
+
+    async def test(scenario: MirrorScenario) -> None:
+        response = await scenario.request(SCHEDULER, "/api/models/lab/model/tree/main")
+        link = dict(response.headers)["link"]
+        assert f"/api/models/lab/model/tree/{COMMIT}?cursor=model.bin>" in link
+
+    run_mirror(test)
+
+
+@pytest.mark.slow
+def test_listing_fails_when_import_has_path_that_hub_does_not_allow(
+    run_mirror: ScenarioRunner,
+) -> None:
     """A listing repeats the path of every parent directory, so a deep one could exhaust memory."""
 
     async def test(scenario: MirrorScenario) -> None:
-        paths = ("a/" * 40 + "a", ".git/config", "model.py")
+        await scenario.import_model(ATTACKER, "team/deep", "main", paths=["a/" * 40 + "a"])
+        assert (await scenario.request(PEER, "/api/models/team/deep/tree/main")).status == 409
+        paths = (".git/config", "model.py")
         await scenario.import_model(ATTACKER, "team/own", "main", paths=paths)
         response = await scenario.request(PEER, "/api/models/team/own/tree/main?recursive=true")
         assert [entry["path"] for entry in json.loads(response.data)] == ["model.py"]

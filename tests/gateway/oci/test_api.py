@@ -384,3 +384,32 @@ def test_referrers_api_lists_manifests_by_subject(gateways: Gateways) -> None:
     assert others.headers["oci-filters-applied"] == "artifactType"
     assert two("DELETE", f"/v2/app/manifests/{digest}").status == 202
     assert json.loads(one("GET", location).body)["manifests"] == []
+
+
+@pytest.mark.slow
+def test_image_pushed_by_digest_keeps_its_layers_until_it_is_deleted(gateways: Gateways) -> None:
+    one, two = gateways
+    layer = push_blob(one, os.urandom(100), "untagged")
+    manifest = make_manifest(layer)
+    url = f"/v2/untagged/manifests/{digest_of(manifest)}"
+    assert one("PUT", url, manifest).status == 201
+    # The sweep marks from the same names as this deletion does.
+    assert two("DELETE", f"/v2/untagged/blobs/{digest_of(manifest)}").status == 405
+    assert [entry.tag for entry in two.node.list("oci/untagged")] == [digest_of(manifest)]
+    assert "untagged" in json.loads(two("GET", "/v2/_catalog").body)["repositories"]
+    assert json.loads(two("GET", "/v2/untagged/tags/list").body)["tags"] == []
+    assert two("DELETE", url).status == 202
+    assert two("DELETE", f"/v2/untagged/blobs/{layer}").status == 202
+
+
+@pytest.mark.slow
+def test_index_takes_over_images_that_were_pushed_for_it(gateways: Gateways) -> None:
+    one, two = gateways
+    manifest = make_manifest(push_blob(one, os.urandom(100), "platforms"))
+    url = f"/v2/platforms/manifests/{digest_of(manifest)}"
+    assert one("PUT", url, manifest).status == 201
+    child = {"mediaType": IMAGE, "digest": digest_of(manifest), "size": len(manifest)}
+    index = json.dumps({"schemaVersion": 2, "mediaType": INDEX, "manifests": [child]}).encode()
+    assert one("PUT", "/v2/platforms/manifests/v1", index).status == 201
+    assert [entry.tag for entry in two.node.list("oci/platforms")] == ["v1"]
+    assert two("GET", url).body == manifest

@@ -52,6 +52,10 @@ class FakeBucket(FakeOrigin):
         )
         if signature is None or not signature.is_signed_by(SECRET_KEY):
             return OriginResponse(403)
+        if request.path == "/data" and request.query == "prefix=listed":
+            etag = self.objects["/data/listed"][1]["etag"]
+            row = f"<Contents><Key>listed</Key><ETag>{etag}</ETag></Contents>"
+            return OriginResponse(body=f"<ListBucketResult>{row}</ListBucketResult>".encode())
         if request.path == "/data":
             return OriginResponse(
                 body=f"<ListBucketResult>{request.query}</ListBucketResult>".encode()
@@ -81,7 +85,6 @@ def gateways(
         "listen": "127.0.0.1:0",
         "tokens": str(tokens),
         "s3_origins": f"{bucket.address}/data",
-        "s3_ttl_s": 0,
     }
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("AWS_ACCESS_KEY_ID", "node")
@@ -115,6 +118,20 @@ def test_mirror_fetches_each_version_once_and_serves_last_when_origin_is_down(
 
 
 @pytest.mark.slow
+def test_mirror_serves_no_older_version_than_it_has_listed_when_origin_is_down(
+    bucket: FakeBucket, gateways: list[GatewayClient], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bucket.put("listed", b"old")
+    assert send(gateways[0], "data/listed").body == b"old"
+    bucket.put("listed", b"new")
+    assert send(gateways[0], "data?prefix=listed").status == 200
+    monkeypatch.setattr(bucket, "is_down", True)
+    assert send(gateways[0], "data/listed").status == 503
+    monkeypatch.setattr(bucket, "is_down", False)
+    assert send(gateways[0], "data/listed").body == b"new"
+
+
+@pytest.mark.slow
 def test_mirror_revalidates_within_ttl_only_when_object_is_known_to_have_changed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -122,7 +139,7 @@ def test_mirror_revalidates_within_ttl_only_when_object_is_known_to_have_changed
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET_KEY)
     with FakeBucket() as bucket:
         settings = {"gateway.listen": "127.0.0.1:0", "gateway.s3_origins": f"{bucket.address}/data"}
-        with cluster(1, settings) as (node,):
+        with cluster(1, {**settings, "gateway.s3_ttl_s": 60}) as (node,):
             get = partial(GatewayClient(node), "GET", "/s3/data/key")
             bucket.put("key", b"old")
             assert GatewayClient(node)("HEAD", "/s3/data/key").status == 200
