@@ -14,6 +14,3 @@ INCOMPLETE_DIGEST_WARNING = (
     " 64 hex digits"
 )
 NOT_PRIVATE_WARNING = "cannot keep files private: the output's file system stores no modes"
-OPEN_PORT_WARNING = (
-    "local users can join this node and replace its files, because it has no cluster"
-)
