@@ -29,10 +29,7 @@ from gossipcache.dht.records.acceptor import quorum_size
 from gossipcache.dht.records.clock import ClusterClock, estimate_remote_time
 from gossipcache.dht.records.epoch import get_epoch_counter
 from gossipcache.dht.records.merge import WritePermissions, merge_records
-from gossipcache.dht.records.proposer import (
-    compute_backoff_s,
-    make_quorum_timeout_error,
-)
+from gossipcache.dht.records.proposer import compute_backoff_s, make_quorum_timeout_error
 from gossipcache.dht.records.reads import (
     Confirmed,
     Degraded,
@@ -184,7 +181,7 @@ class LocalReplicaStatus(Protocol):
     def ring(self) -> VersionedRing: ...
 
     @property
-    def is_one_of_two(self) -> bool: ...
+    def is_in_every_quorum(self) -> bool: ...
 
     @property
     def has_every_write(self) -> bool: ...

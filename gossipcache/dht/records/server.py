@@ -335,9 +335,9 @@ class RecordServer:
         return self.is_active and self._reconfigurer.is_degraded()
 
     @property
-    def is_one_of_two(self) -> bool:
-        """Whether the ring consists of this scheduler and one other."""
-        return len(self.ring.members) == 2 and self.me in self.ring.members
+    def is_in_every_quorum(self) -> bool:
+        """Whether the ring consists of this scheduler and at most one other."""
+        return len(self.ring.members) <= 2 and self.me in self.ring.members
 
     @property
     def has_every_write(self) -> bool:
@@ -348,16 +348,17 @@ class RecordServer:
         """
         state = self.acceptor.state
         # If a proposed ring was chosen, it may have quorums without us.
-        if not self.is_one_of_two or not state.is_ready or state.next_ring.value:
+        if not self.is_in_every_quorum or not state.is_ready or state.next_ring.value:
             return False
-        return self._has_met_others or state.is_survivor
+        is_alone = state.ring.members == (self.me,)  # It lacks a quorum while its disk fails.
+        return is_alone or self._has_met_others or state.is_survivor
 
     def _record_survival(self) -> None:
         """Remember across restarts whether the other of two schedulers went offline before us."""
         if self._has_met_others:
             offline = self.list_offline_members()
             is_last = bool(offline) and self.me not in offline
-            self.acceptor.set_survivor(self.is_one_of_two and is_last)
+            self.acceptor.set_survivor(self.is_in_every_quorum and is_last)
 
     @property
     def is_needed(self) -> bool:

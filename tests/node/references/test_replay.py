@@ -15,7 +15,7 @@ import trio
 from gossipcache.dht.records.client import RecordClient
 from gossipcache.dht.records.offers import REPLAY_PERIOD_S
 from gossipcache.dht.records.task_record import TaskRecord
-from gossipcache.errors import EntryNotFound, NoSpace, TimedOut
+from gossipcache.errors import EntryNotFound, NoSpace, QuorumLost, TimedOut
 from gossipcache.node.names.deleter import UNSAVED_DELETION_WARNING
 from gossipcache.node.references.reconciler import PENDING_TTL_S, PROBE_BATCH_SIZE
 from gossipcache.node.references.replay import OFFER_RETRY_INTERVAL_S
@@ -559,7 +559,7 @@ def test_provisional_deletion_of_digest_reaches_holder_when_scheduler_has_full_d
         await FaultInjector(world).inject(WriteError(node="n1", count=1000, for_s=4 * SETTLE_S))
         assert not (await world.delete("n0", digest)).record_copies
         await trio.sleep(SETTLE_S)
-        with pytest.raises(EntryNotFound):
+        with pytest.raises(QuorumLost):  # The peer no longer serves its copy.
             await read_content(world, "n2", digest)
 
     run_in_cluster(test, nodes=2, peers=1)
