@@ -15,14 +15,11 @@ bytes at every moment between them.
 from __future__ import annotations
 
 import errno
-import fcntl
-import signal
 import threading
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import dataclass
-from functools import cache
 from pathlib import PurePath
 
 from blake3 import blake3
@@ -33,12 +30,14 @@ from gossipcache.files.stat_cache import CLOCK_TICK_NS, FileStamp, is_settled
 from gossipcache.system.chunks import CHUNK_BYTES
 from gossipcache.system.disk import OsDisk, OsFile, read_with_stat
 from gossipcache.system.filesystem import FileStat
-from gossipcache.system.mounts import read_mounts
+from gossipcache.system.mapped_writes import (
+    MAX_WRITEBACK_AGE_NS,
+    may_have_mapped_writer,
+    try_read_lease,
+)
 
 MAX_CAPTURE_ROUNDS = 8
 """How often a capture goes on with what has been appended. Each round is shorter than the last."""
-MAX_WRITEBACK_AGE_NS = 60 * 10**9
-"""Writes through mmap(2) change the mtime once after each writeback, and so at least this often."""
 
 _close_lock = threading.Lock()
 """Keeps a descriptor open while a reader duplicates it."""
@@ -69,6 +68,7 @@ class FileVersion:
     is_rewritten: bool = False
     _held: OsFile | None = None
     _content: bytes | None = None
+    _has_checked_mappings: bool = False
 
     def hold(self) -> None:
         """Keep the file open until `release`, so that it no longer needs its name."""
@@ -144,6 +144,11 @@ class FileVersion:
         return None if self.is_lost else data
 
     def _read_with_stat(self, offset: int, count: int) -> tuple[bytes, FileStat]:
+        if count and not self._has_checked_mappings:
+            with closing(self._open()) as file:
+                if may_have_mapped_writer(file, file.stat()):
+                    self.is_touched = True
+            self._has_checked_mappings = True
         if self._held is None:
             return read_with_stat(self.path, offset, count)
         with closing(self._open()) as file:
@@ -247,25 +252,11 @@ class FileVersion:
         return has_writer
 
     def _try_lease(self) -> int | None:
-        """Take a read lease and give it back. Return the errno of a refusal."""
         try:
             with closing(self._open()) as file:
-                if file.stat().device in _list_network_devices():
-                    return errno.EOPNOTSUPP
-                # A writer that came just now would send us SIGIO, which kills. SIGURG does not.
-                fcntl.fcntl(file.fileno(), fcntl.F_SETSIG, signal.SIGURG)
-                fcntl.fcntl(file.fileno(), fcntl.F_SETLEASE, fcntl.F_RDLCK)
-                fcntl.fcntl(file.fileno(), fcntl.F_SETLEASE, fcntl.F_UNLCK)
+                return try_read_lease(file, file.stat().device)
         except OSError as error:
             return error.errno
-        return None
-
-
-@cache
-def _list_network_devices() -> set[int]:
-    """Return the mounted file systems that refuse a lease unless their server has granted one."""
-    prefixes = ("nfs", "cifs", "smb")
-    return {mount.device for mount in read_mounts() if mount.file_system_type.startswith(prefixes)}
 
 
 def is_same_version(found: FileStat | None, expected: FileStat | FileStamp) -> bool:
