@@ -1,0 +1,67 @@
+"""Tests that root, whom no mode stops, cannot destroy a needed copy by writing to a checkout."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from gossipcache import Cache
+from gossipcache.protocol.blob import LARGE_FILE_BYTES
+from tests.embedded import EmbeddedDaemon
+
+pytestmark = pytest.mark.slow
+
+CONTENT = Random(0).randbytes(LARGE_FILE_BYTES)
+
+
+@pytest.fixture(params=["file", "directory"])
+def source(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+    if os.geteuid():
+        pytest.skip("needs root")
+    (tmp_path / "model").mkdir()
+    (tmp_path / "model" / "weights").write_bytes(CONTENT)
+    return tmp_path / ("model" if request.param == "directory" else "model/weights")
+
+
+def get_weights(cache: Cache) -> Path:
+    path = cache.get("model")
+    return path / "weights" if path.is_dir() else path
+
+
+def overwrite_and_get(cache: Cache) -> bytes:
+    get_weights(cache).write_bytes(b"fine-tuned")
+    return get_weights(cache).read_bytes()
+
+
+def test_get_does_not_link_import(daemon: EmbeddedDaemon, source: Path) -> None:
+    daemon.cache.import_file(source, "model")
+    assert overwrite_and_get(daemon.cache) == CONTENT
+
+
+def test_get_replaces_links_of_earlier_build(
+    daemon: EmbeddedDaemon, source: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    daemon.cache.import_file(source, "model")
+    with monkeypatch.context() as patch:
+        patch.setattr("gossipcache.client.cache.has_links", lambda _path: False)
+        assert get_weights(daemon.cache).stat().st_nlink == 2
+    assert overwrite_and_get(daemon.cache) == CONTENT
+
+
+def test_get_links_download_until_it_is_the_last_copy(daemon: EmbeddedDaemon, source: Path) -> None:
+    peer = daemon.add_peer()
+    daemon.cache.import_file(source, "model")
+    assert get_weights(peer.cache).stat().st_nlink == 2
+    daemon.cache.delete("model", local=True)
+    assert overwrite_and_get(peer.cache) == CONTENT
+
+
+def test_get_does_not_link_download_that_counts_as_a_copy(
+    daemon: EmbeddedDaemon, source: Path
+) -> None:
+    peer = daemon.add_peer()
+    daemon.cache.import_file(source, "model", copies=2)
+    assert get_weights(peer.cache).stat().st_nlink == 1
