@@ -25,12 +25,25 @@ from gossipcache.home.directory import Home
 from gossipcache.requests import InviteRequest
 from gossipcache.testing import LocalNode, cluster
 from tests.embedded import EmbeddedDaemon, found_cluster, read_metrics
+from tests.fakes.nesting import allow_nested_names
 
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[LocalNode]:
     with cluster(nodes=1) as (only,):
         yield only
+
+
+@pytest.fixture
+def nested(tmp_path: Path) -> Iterator[Any]:
+    """Yield a file system with names inside the directory "store", as earlier builds allowed."""
+    (tmp_path / "store/mask").mkdir(parents=True)
+    (tmp_path / "store/mask/0").write_bytes(b"imported")
+    with allow_nested_names(), cluster(nodes=1) as (only,):
+        only.import_file(tmp_path / "store")
+        files = CacheFileSystem(str(only.home), start=False)
+        files.pipe({"store/mask/0": b"edited", "store/mask/1": b"added", "store/more/2": b""})
+        yield files
 
 
 @pytest.fixture
@@ -395,11 +408,18 @@ def test_find_descends_into_directory_entry(tree: Any) -> None:
 
 
 @pytest.mark.slow
-def test_written_file_takes_precedence_over_directory_entry(tree: Any) -> None:
+def test_name_inside_directory_entry_is_refused(tree: Any) -> None:
+    with pytest.raises(Conflict):
+        tree.pipe("d/set/c", b"new")
     assert tree.cat_file("d/set/c") == b"3"
-    tree.pipe({"d/set/c": b"new", "d/set/more/e": b"5"})
-    assert tree.cat("d/set/**/[ce]") == {"d/set/c": b"new", "d/set/more/e": b"5"}
-    assert tree.isdir("d/set/more")
+
+
+@pytest.mark.slow
+def test_existing_name_takes_precedence_over_directory_entry(nested: Any, tmp_path: Path) -> None:
+    assert nested.cat("store/**/[02]") == {"store/mask/0": b"edited", "store/more/2": b""}
+    assert nested.isdir("store/more")
+    nested.get("store", str(tmp_path / "copy"), recursive=True)
+    assert (tmp_path / "copy/mask/0").read_bytes() == b"edited"
 
 
 @pytest.mark.slow
@@ -500,31 +520,31 @@ def test_rm_and_mv_treat_existing_name_as_literal(files: Any, node: LocalNode) -
 
 
 @pytest.mark.slow
-def test_rm_and_mv_refuse_name_that_hides_imported_file(
+def test_rm_deletes_name_that_hides_imported_file_but_not_its_folder(nested: Any) -> None:
+    with pytest.raises(PermissionError):
+        nested.rm(["store/more/2", "store/mask"], recursive=True)
+    assert len(nested.find("")) == 3
+    nested.rm("store/mask/0")
+    assert nested.cat("store/mask/0") == b"imported"
+    nested.rm(["store/mask", "store"], recursive=True)
+    assert nested.find("") == []
+
+
+@pytest.mark.slow
+def test_copy_and_get_out_of_directory_entry_keep_permissions_and_symlinks(
     files: Any, node: LocalNode, tmp_path: Path
 ) -> None:
-    (tmp_path / "mask").mkdir()
-    (tmp_path / "mask/0").write_bytes(b"imported")
-    node.import_file(tmp_path, "store")
-    files.pipe({"store/mask/0": b"edited", "store/mask/1": b"added", "other": b""})
-    refused = [
-        partial(files.rm, ["other", "store/mask/0"]),
-        partial(files.rm, "store/mask", recursive=True),
-        partial(files.rm, "store/mask/*"),
-        partial(files.rm, "store", recursive=True, maxdepth=2),
-        partial(files.rm_file, "store/mask/0"),
-        partial(files.mv, "store/mask/0", "moved"),
-    ]
-
-    for call in refused:
-        with pytest.raises(PermissionError):
-            call()
-    assert len(node.list()) == 4
-    assert files.cat("store/mask/0") == b"edited"
-
-    files.rm("store/mask/1")  # It hides nothing.
-    files.rm(["store/mask/0", "store"], recursive=True)
-    assert files.find("") == ["other"]
+    keys = tmp_path / "set" / "keys"
+    keys.mkdir(0o700, parents=True)
+    (keys / "id").touch(0o700)
+    (tmp_path / "set" / "link").symlink_to("keys")
+    node.import_file(tmp_path / "set")
+    files.cp_file("set/keys/id", "id")
+    files.get("id", str(tmp_path / "id"))
+    files.get("set", str(tmp_path / "copy"), recursive=True)
+    for path in ("id", "copy/keys"):
+        assert (tmp_path / path).stat().st_mode & 0o777 == 0o700
+    assert (tmp_path / "copy/link/id").exists()
 
 
 @pytest.mark.slow
@@ -850,3 +870,18 @@ def test_rows_are_refused_only_when_footer_is_of_another_version(files: Any) -> 
         assert read_like_pyarrow(files, 4, 1) == row
     publish(b"5")
     assert files.read_block("table", 4, 1) == b"5"
+
+
+@pytest.mark.slow
+def test_get_does_not_write_through_symlink_of_directory_entry(
+    files: Any, node: LocalNode, tmp_path: Path
+) -> None:
+    for name in ("set", "outside"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "set/a").touch()
+    (tmp_path / "set/link").symlink_to(tmp_path / "outside")
+    node.import_file(tmp_path / "set", "d/set")
+    files.pipe("d//set/link/b", b"1")
+    with pytest.raises(ValueError, match="symlink"):
+        files.get("d", str(tmp_path / "copy"), recursive=True)
+    assert not os.listdir(tmp_path / "outside")
