@@ -431,7 +431,8 @@ class AsyncEntryFile(Generic[AnyStr]):
     async def read(self, count: int = -1) -> AnyStr:
         """Read up to `count` bytes or characters, or the rest of the file."""
         async with _hold_slot(self._timeout_s):
-            return await _call_in_thread(self._cache, partial(self._file.read, count))
+            data: AnyStr = await _call_in_thread(self._cache, partial(self._file.read, count))
+            return data
 
     def write(self, data: ReadableBuffer | str) -> Coroutine[Any, Any, int]:
         """Append all of `data`, and return its size in bytes or characters. Await this."""
@@ -449,20 +450,20 @@ class AsyncEntryFile(Generic[AnyStr]):
             except BaseException:
                 self._cache._abort_calls()  # The file must not be published without `data`.
                 raise
-        return await _call_in_thread(self._cache, partial(self._file.write, data))
+        return int(await _call_in_thread(self._cache, partial(self._file.write, data)))
 
     def _may_fill_buffer(self, data: Any) -> bool:
         if isinstance(self._file, TextEntryWriter):  # A character takes up to four bytes.
-            return self._file.buffer.tell() + 4 * len(data) >= WRITE_BUFFER_BYTES
+            return self._file.binary_file.tell() + 4 * len(data) >= WRITE_BUFFER_BYTES
         return bool(self._file.tell() + len(require_byte_view(data)) >= WRITE_BUFFER_BYTES)
 
     async def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
         """Change the position of a file that is open for reading, and return the new one."""
-        return await _call_in_thread(self._cache, partial(self._file.seek, offset, whence))
+        return int(await _call_in_thread(self._cache, partial(self._file.seek, offset, whence)))
 
     async def tell(self) -> int:
         """Return the current position."""
-        return await _call_in_thread(self._cache, self._file.tell)
+        return int(await _call_in_thread(self._cache, self._file.tell))
 
 
 async def _call_in_thread(cache: Cache, work: Callable[[], R]) -> R:

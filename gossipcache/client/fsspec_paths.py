@@ -1,0 +1,61 @@
+"""The paths of the fsspec file system, which carry a tag as in `NAME?tag=TAG/MEMBER`."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping
+from typing import Any
+from urllib.parse import quote, unquote
+
+from gossipcache.errors import WrongType
+from gossipcache.model.ids import normalize_cid
+
+TAG_PATTERN = r"\?tag=[^/]*"
+TAG_HINT = "put a tag into the path, as in gossipcache://NAME?tag=v1"
+
+
+def refuse_tag(options: Mapping[str, object]) -> None:
+    """Raise `WrongType`. fsspec ignores unknown arguments, so a write would hit another entry."""
+    if "tag" in options:
+        raise WrongType("invalid argument: tag", TAG_HINT)
+
+
+def move_slash_behind_tag(path: Any) -> Any:
+    """Spell `DIRECTORY/?tag=v1` so that fsspec sees the slash. A list stays as it is."""
+    return re.sub(rf"/({TAG_PATTERN})$", r"\1/", path) if isinstance(path, str) else path
+
+
+def remove_tags(paths: list[str]) -> list[str]:
+    """Return the names as absolute paths. A copy gets the tag of its destination.
+
+    Raises:
+        ValueError: If two paths differ only in their tag, so that their copies would collide.
+    """
+    names = [f"/{split_tag(path)[0]}" for path in paths]
+    if len(set(names)) < len(paths):
+        raise ValueError("cannot copy several tags of a name to one place\nhint: name each target")
+    return names
+
+
+def join_tag(name: str, tag: str) -> str:
+    return f"{name}?tag={quote(tag, safe='')}" if tag else name
+
+
+def split_tag(path: str) -> tuple[str, str]:
+    """Split `NAME?tag=TAG/MEMBER` into `NAME/MEMBER` and the tag."""
+    name, _, rest = path.partition("?tag=")
+    name = normalize_cid(name.rstrip("/"))  # Callers compare it with the names that the node lists.
+    tag, _, member = rest.partition("/")
+    return "/".join(filter(None, (name, member))), unquote(tag)
+
+
+def check_not_redirected(root: str, target: str) -> None:
+    """Raise `ValueError` if a symlink, which a peer may have published, leads out of `root`."""
+    if os.path.abspath(target) == root:
+        return
+    # An export replaces a symlink to a file, instead of following it.
+    real_path = os.path.realpath(os.path.dirname(target) if os.path.isfile(target) else target)
+    real_root = os.path.realpath(root)
+    if os.path.commonpath([real_root, real_path]) != real_root:
+        raise ValueError(f"cannot download to {target!r}: a symlink leads outside {root!r}")

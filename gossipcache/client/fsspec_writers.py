@@ -1,0 +1,131 @@
+"""The files that fsspec writes to, and the built-in errors that its callers expect."""
+
+from __future__ import annotations
+
+import errno
+import gc
+import io
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+from gossipcache.client.api import Upload
+from gossipcache.client.file import EntryWriter
+from gossipcache.client.fsspec_paths import TAG_HINT
+from gossipcache.client.name_lookup import NameIsDirectory
+from gossipcache.client.warnings import warning_handler
+from gossipcache.errors import Conflict, EntryNotFound, NoSpace, NotPermitted, use_basic_hints
+from gossipcache.model.results import ImportResult
+
+if TYPE_CHECKING:
+    from _typeshed import ReadableBuffer
+
+
+class CompressedWriter(io.BufferedIOBase):
+    """Closes a file after its compressor. Most of those leave it open, and so unpublished."""
+
+    def __init__(self, compressor: io.BufferedIOBase, file: EntryWriter) -> None:
+        self._compressor = compressor
+        self._file = file
+        self._dealloc_warn = file._dealloc_warn
+
+    def writable(self) -> bool:
+        return True
+
+    def write(self, buffer: ReadableBuffer, /) -> int:
+        return self._compressor.write(buffer)
+
+    def tell(self) -> int:
+        return self._compressor.tell()
+
+    def close(self) -> None:
+        super().close()
+        self._compressor.close()
+        self._file.close()
+
+    def __del__(self) -> None:
+        # The base class would close the file, and so publish it although it may be incomplete.
+        self._dealloc_warn(self)
+        self._compressor.close()
+
+
+class FileWriter(EntryWriter):
+    """An `EntryWriter` that raises the built-in exceptions.
+
+    A block of `fsspec.open` ends by asking for `closed`, flushing and closing. That flush passes on
+    no text, so `close` goes by the state before the question.
+    """
+
+    _had_pending_text = False
+
+    @property
+    def closed(self) -> bool:
+        self._had_pending_text = self._may_have_pending_text
+        return super().closed
+
+    def write(self, buffer: ReadableBuffer, /) -> int:
+        self._had_pending_text = False
+        return super().write(buffer)
+
+    def _find_wrappers(self) -> list[io.TextIOWrapper]:
+        # The wrapper of `fsspec.open` looks as if it held text, but it is among the newest objects.
+        young = (item for generation in (0, 1) for item in gc.get_objects(generation))
+        wrappers = [item for item in young if issubclass(type(item), io.TextIOWrapper)]
+        ours = [item for item in wrappers if id(self) in map(id, gc.get_referents(item))]
+        return ours if len(ours) == self._wrapper_count else super()._find_wrappers()
+
+    def close(self) -> None:
+        if sys.exception() is self._error_at_open and not self._is_wrapper_collected:
+            self._may_have_pending_text |= self._had_pending_text
+            self._prepare_end_of_block()
+        super().close()
+
+    def commit(self) -> None:
+        if self._is_finished:
+            return
+        with self._translate_errors():
+            super().commit()
+        assert self.result is not None
+        log_warnings(self.result)
+
+    def _send(self, data: ReadableBuffer) -> Upload:
+        with self._translate_errors():
+            return super()._send(data)
+
+    @contextmanager
+    def _translate_errors(self) -> Iterator[None]:
+        try:
+            with translate_errors(str(self.name)):
+                yield
+        except Conflict as error:
+            if self._request.replace or error.code != Conflict.code:
+                raise
+            raise FileExistsError(errno.EEXIST, error.message, self.name) from error
+
+
+def log_warnings(result: ImportResult) -> None:
+    """Log problems such as missing copies, because fsspec's callers never see the result."""
+    for warning in result.warnings:
+        warning_handler.get()(warning)
+
+
+@contextmanager
+def translate_errors(path: str) -> Iterator[None]:
+    """Translate our errors to the `OSError` subclasses that libraries expect.
+
+    Timeouts and connection errors are left alone, because many libraries take any `OSError` for a
+    missing path.
+    """
+    try:
+        with use_basic_hints():
+            yield
+    except EntryNotFound as error:
+        error.hint = f"run 'gossipcache ls' to list the names; {TAG_HINT}"
+        raise FileNotFoundError(errno.ENOENT, str(error), path) from error
+    except NameIsDirectory as error:
+        raise IsADirectoryError(errno.EISDIR, str(error), path) from error
+    except NotPermitted as error:
+        raise PermissionError(errno.EACCES, str(error), path) from error
+    except NoSpace as error:
+        raise OSError(errno.ENOSPC, str(error), path) from error
