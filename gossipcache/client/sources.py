@@ -18,9 +18,9 @@ from msgspec.structs import replace
 
 from gossipcache.client.caller_errors import raise_if_callers
 from gossipcache.errors import NotPermitted, UsageError, from_os_error
+from gossipcache.model.modes import derive_mask, split_mask
 from gossipcache.model.units import clamp_mtime
 from gossipcache.requests import ImportRequest
-from gossipcache.system.filesystem import is_private_mode
 
 READ_CHUNK_BYTES = 1024 * 1024
 IDLE_POLL_INTERVAL_MS = 500
@@ -137,12 +137,12 @@ def check_stdin_not_at_eof() -> None:
 
 
 def add_file_attributes(request: ImportRequest, mode: int, mtime_ns: int) -> ImportRequest:
-    """Return `request` with a file's executable and private bits, and with `times` its mtime."""
+    """Return `request` with a file's executable bit and its mask, and with `times` its mtime."""
     is_executable = bool(mode & stat.S_IXUSR)
     # A shell may keep a here-document in a temporary file, whose mode the user has not chosen.
-    is_private = is_private_mode(mode) and not str(request.path).startswith(_DESCRIPTOR_PATHS)
+    mask = 0 if str(request.path).startswith(_DESCRIPTOR_PATHS) else derive_mask(mode)
     recorded_ns = clamp_mtime(mtime_ns) if request.times else None
-    return replace(request, executable=is_executable, private=is_private, mtime_ns=recorded_ns)
+    return replace(request, executable=is_executable, mtime_ns=recorded_ns, **split_mask(mask))
 
 
 def read_small_file(request: ImportRequest, limit_bytes: int) -> tuple[ImportRequest, bytes] | None:

@@ -22,7 +22,7 @@ from gossipcache.files.rename_transaction import FILE_EXISTS_HINT
 from gossipcache.files.source_files import find_hub_file, resolve_and_stat, trace_symlink
 from gossipcache.files.staging_dirs import StagingDirs
 from gossipcache.model.units import format_truncated_list
-from gossipcache.system.filesystem import Disk, DiskFile, FileStat, is_private_mode
+from gossipcache.system.filesystem import Disk, DiskFile, FileStat
 
 if TYPE_CHECKING:
     from gossipcache.protocol.listing import FileEntry
@@ -297,8 +297,8 @@ class OutputComparison:
                 del self.replacing[parts], self.reserved[parts]
                 self._unchanged.add(parts)
 
-    def plan_private_mode(self, parts: PathParts) -> int | None:
-        """Return the mode that makes an existing directory private, or None to leave it alone.
+    def plan_directory_mode(self, parts: PathParts, mask: int) -> int | None:
+        """Return the mode of an existing directory without `mask`, or None to leave it alone.
 
         We never close a directory of another user, or one that is shared like /tmp.
         """
@@ -306,11 +306,11 @@ class OutputComparison:
             return None
         directory = self.dirs.open(parts)
         found = directory.stat()
-        if found is None or is_private_mode(found.mode) or found.mode & S_ISVTX:
+        if found is None or not found.mode & mask or found.mode & S_ISVTX:
             return None
         if self.modes.find_imposed_mode():
             return None
-        return found.mode & 0o700 if directory.is_owned_by_user() else None
+        return found.mode & 0o777 & ~mask if directory.is_owned_by_user() else None
 
     def stat_if_permitted(self, parts: PathParts) -> FileStat | None:
         """Call `stat_current`, but count an entry that we may not look at as missing."""

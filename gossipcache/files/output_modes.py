@@ -11,6 +11,7 @@ from gossipcache.errors import GossipcacheError
 from gossipcache.files.dir_handles import DirHandleCache, PathParts
 from gossipcache.files.output_options import FileAttributes, OutputOptions
 from gossipcache.files.staging_dirs import StagingDirs
+from gossipcache.model.modes import get_mask
 from gossipcache.system.filesystem import ROOT_UID, DirHandle, FileStat
 
 if TYPE_CHECKING:
@@ -66,7 +67,7 @@ class OutputModes:
         """Return the mode for the file `parts`, whose parent is open as `directory`.
 
         The `old` file at that path passes on its permissions. Only the executable bits follow the
-        content, and private content closes it to others.
+        content, and the content's mask removes permissions.
         """
         mask = self._masks.get(parts[:-1])
         if mask is None:
@@ -86,7 +87,7 @@ class OutputModes:
 def _get_allowed_mode(attributes: FileAttributes | FileEntry) -> int:
     """Return the permissions that a file may have at most."""
     mode = 0o777 if attributes.executable else 0o666
-    return mode & 0o700 if attributes.private else mode
+    return mode & ~get_mask(attributes)
 
 
 def is_mode_consistent(mode: int, attributes: FileAttributes | FileEntry) -> bool:

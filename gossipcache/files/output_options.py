@@ -68,10 +68,16 @@ class FileAttributes:
     mtime_ns: int | None = None
     """The modification time in nanoseconds since the epoch, or None for the current time."""
     private: bool = False
+    denied_bits: int = 0
 
     @classmethod
     def from_entry(cls, entry: FileEntry | FetchResult) -> FileAttributes:
-        return cls(executable=entry.executable, mtime_ns=entry.mtime_ns, private=entry.private)
+        return cls(
+            executable=entry.executable,
+            mtime_ns=entry.mtime_ns,
+            private=entry.private,
+            denied_bits=entry.denied_bits,
+        )
 
 
 DEFAULT_ATTRIBUTES = FileAttributes()

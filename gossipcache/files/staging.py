@@ -18,6 +18,7 @@ from gossipcache.files.dir_handles import DirHandleCache, EntryKind, PathParts
 from gossipcache.files.output_modes import OutputModes
 from gossipcache.files.output_options import DEFAULT_ATTRIBUTES, FileAttributes
 from gossipcache.files.staging_dirs import STAGED_ENTRY_PREFIX, StagingDirs
+from gossipcache.model.modes import split_mask
 from gossipcache.system.filesystem import (
     LINK_UNSUPPORTED_ERRNOS,
     DirHandle,
@@ -42,7 +43,7 @@ class StagedEntries:
         existing_dirs: See `OutputComparison`, which may still change it.
         reserved: Likewise.
         replacing: Likewise.
-        private_dirs: Of the directories that we create, these are closed to other users.
+        directory_masks: The permissions to withhold from the directories that we create.
         sync: Whether `apply_metadata` makes the entries durable.
     """
 
@@ -54,7 +55,7 @@ class StagedEntries:
     existing_dirs: Container[PathParts]
     reserved: Container[PathParts]
     replacing: Mapping[PathParts, FileStat]
-    private_dirs: Container[PathParts]
+    directory_masks: Mapping[PathParts, int]
     sync: bool
 
     def __post_init__(self) -> None:
@@ -189,7 +190,8 @@ class StagedEntries:
         """Stage a directory, unless it already exists."""
         if parts not in self.existing_dirs and parts not in self.created:
             parent, _ = self._ensure_parent_dir(parts)
-            attributes = FileAttributes(executable=True, private=parts in self.private_dirs)
+            mask = self.directory_masks.get(parts, 0)
+            attributes = FileAttributes(executable=True, **split_mask(mask))
             mode = self._choose_mode(parts, parent, attributes)
             self._staged_dirs[parts] = staged = self.assign_location(parts)
             self.dirs.mkdir(staged)

@@ -1,4 +1,4 @@
-"""Tests that what is private at the source is private in every output."""
+"""Tests that no output is open to a class of users that cannot read its source."""
 
 from __future__ import annotations
 
@@ -166,3 +166,103 @@ def test_content_without_mode_of_its_own_is_not_private(cache: Cache, tmp_path: 
     for name in ("bytes", "written", "descriptor", "created"):
         cache.export(name, tmp_path / name)
         assert get_mode(tmp_path / name) & 0o044 == 0o044
+
+
+CLOSED_MODES = {
+    ".": 0o755,
+    "drop": 0o711,
+    "drop/open": 0o644,
+    "empty": 0o750,
+    "team": 0o750,
+    "team/inner": 0o755,
+    "team/inner/open": 0o644,
+    "team/key": 0o640,
+    "team/not-group": 0o604,
+    "team/run": 0o750,
+}
+
+
+@pytest.fixture
+def closed(tmp_path: Path) -> Path:
+    root = tmp_path / "closed"
+    for name, mode in CLOSED_MODES.items():
+        if name in (".", "drop", "empty", "team", "team/inner"):
+            (root / name).mkdir()
+        else:
+            (root / name).write_text(name)
+        (root / name).chmod(mode)
+    return root
+
+
+@pytest.mark.parametrize("options", [{}, {"exclude": ["other"]}])
+def test_export_keeps_directory_closed_to_same_classes(
+    cache: Cache, closed: Path, tmp_path: Path, options: dict[str, Any]
+) -> None:
+    cache.import_file(closed)
+
+    cache.export("closed", tmp_path / "out", **options)
+    with (tmp_path / "tar").open("wb") as file:
+        cache.export("closed", f"/dev/fd/{file.fileno()}", **options)
+
+    assert list_modes(tmp_path / "out") == CLOSED_MODES
+    with tarfile.open(tmp_path / "tar") as archive:
+        members = {member.name: member.mode for member in archive}
+    assert members | {".": 0o755, "team/inner": 0o755} == CLOSED_MODES
+
+
+@pytest.mark.slow
+def test_part_of_directory_stays_closed_to_those_who_cannot_reach_it(
+    daemon: EmbeddedDaemon, cache: Cache, closed: Path, tmp_path: Path
+) -> None:
+    cache.import_file(closed)
+    files = CacheFileSystem(home=str(daemon.home.path), skip_instance_cache=True)
+
+    cache.export("closed/team/inner", tmp_path / "inner")
+    cache.export("closed/drop/open", tmp_path / "reachable")
+    files.get("closed", str(tmp_path / "fsspec"), recursive=True)
+
+    assert list_modes(tmp_path / "inner") == {".": 0o750, "open": 0o644}
+    assert get_mode(tmp_path / "reachable") == 0o644
+    assert get_mode(tmp_path / "fsspec/team/inner/open") == 0o640
+    assert get_mode(tmp_path / "fsspec/team/not-group") == 0o600
+    assert get_mode(cache.get("closed/team/inner/open")) == 0o440
+
+
+def test_update_closes_what_its_source_has_closed(
+    cache: Cache, closed: Path, tmp_path: Path
+) -> None:
+    for name, mode in CLOSED_MODES.items():
+        (closed / name).chmod(0o755 if mode & 0o100 else 0o644)
+    cache.import_file(closed)
+    cache.export("closed", tmp_path / "out")
+    for name, mode in CLOSED_MODES.items():
+        (closed / name).chmod(mode)
+    cache.import_file(closed, replace=True)
+
+    assert cache.export("closed", tmp_path / "out", overwrite=True).updated == 6
+
+    assert list_modes(tmp_path / "out") == CLOSED_MODES
+    assert cache.export("closed", tmp_path / "out").updated == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [5, 2**21])
+def test_single_file_becomes_closed_to_others_in_every_output(
+    cache: Cache, tmp_path: Path, size: int
+) -> None:
+    source = tmp_path / "key"
+    source.write_bytes(os.urandom(size))
+    cache.import_file(source)
+    cache.export("key", tmp_path / "linked", link=True)
+    cache.export("key", tmp_path / "updated")
+    source.chmod(0o640)
+    cache.import_file(source, replace=True)
+    cache.copy("key", "copy")
+
+    cache.export("key", tmp_path / "linked", link=True, overwrite=True)
+    cache.export("key", tmp_path / "updated", overwrite=True)
+    cache.export("copy", tmp_path / "copied")
+    cache.export_files([("key", tmp_path / "batched")])
+
+    outputs = [tmp_path / name for name in ("linked", "updated", "copied", "batched")]
+    assert {get_mode(path) & 0o477 for path in (*outputs, cache.get("key"))} == {0o440}

@@ -199,7 +199,7 @@ def test_decode_ignores_appended_fields_and_fills_in_missing_ones() -> None:
     listing = build_listing([file_entry(b"a"), DirectoryEntry(b"b"), SymlinkEntry(b"c", b"a")])
     version, entries, private = msgspec.msgpack.decode(encode_listing(listing))
 
-    newer = [version, [[*entry, "new"] for entry in entries], private, {"new": 1}]
+    newer = [version, [[*entry, 0, "new"] for entry in entries], private, [], {"new": 1}]
     assert decode_listing(msgspec.msgpack.encode(newer)) == listing
     older = [version, [entry[:5] for entry in entries]]
     assert decode_listing(msgspec.msgpack.encode(older)) == listing
@@ -248,6 +248,16 @@ def test_decode_rejects_appended_field_that_is_deeply_nested() -> None:
 def test_decode_rejects_private_directory_that_is_missing_or_misplaced(
     private: tuple[bytes, ...],
 ) -> None:
-    listing = Listing(2, (FileEntry(b"a/b", 0, False, ZERO),), private)
-    with pytest.raises(ProtocolError):
-        decode_listing(encode_listing(listing))
+    entries, denied = (FileEntry(b"a/b", 0, False, ZERO),), tuple((path, 7) for path in private)
+    for listing in (Listing(2, entries, private), Listing(2, entries, denied_bits=denied)):
+        with pytest.raises(ProtocolError):
+            decode_listing(encode_listing(listing))
+
+
+def test_encode_omits_denied_bits_when_there_are_none() -> None:
+    entries = [FileEntry(b"a/b", 1, False, ZERO, private=True), DirectoryEntry(b"c")]
+    listing = build_listing(entries, {b"a/": 0o077})
+
+    fields = msgspec.msgpack.decode(encode_listing(listing))
+
+    assert fields == [2, [[0, b"a/b", 1, False, ZERO, None, True], [1, b"c"]], [b"a/"]]

@@ -305,7 +305,7 @@ def check_condition(condition: WriteCondition, live: SignedManifest | None, new:
         return True
     if isinstance(condition, IfAbsentOrSame):
         return False
-    attributes = attrgetter("kind", "metadata", "executable", "private", "mtime_ns")
+    attributes = attrgetter("kind", "metadata", "executable", "private", "denied_bits", "mtime_ns")
     return attributes(old) != attributes(new)
 
 

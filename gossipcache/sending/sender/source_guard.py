@@ -203,7 +203,7 @@ def _check_listing(listing: Listing, request: Scan) -> None:
             is_requested = name == request.as_name
         if not is_requested:
             raise ProtocolError("invalid listing: it is not of the requested paths")
-    if b"" in listing.private_directories:  # The root of the listing is DIR itself.
+    if b"" in listing.directory_masks:  # The root of the listing is DIR itself.
         raise ProtocolError("invalid listing: it changes the mode of the destination")
     for entry in listing.entries:
         if not _is_requested(entry, request):

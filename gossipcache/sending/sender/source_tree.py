@@ -142,7 +142,8 @@ class SourceTree:
         scanned.node_homes.extend(map(qualify, tree.node_homes))
         scanned.skipped.extend(tree.skipped)
         scanned.outward_links.extend(tree.outward_links)
-        scanned.private_directories.extend(root + b"/" + path for path in tree.private_directories)
+        for path, mask in tree.directory_masks.items():
+            scanned.directory_masks[root + b"/" + path] = mask
         if request.follow_links:
             self._link_targets[os.fsdecode(root)] = _list_outer_directories(tree, location)
         for path, found in tree.entries.items():

@@ -422,7 +422,7 @@ def hash_batch(file_digests: Iterable[bytes]) -> bytes:
 def compute_host_limit(options: CompareOptions, listing: Listing) -> int:
     """Return the length of the longest message with which an honest host answers `Compare`."""
     limit = MAX_FIXED_MESSAGE_BYTES
-    for path in (*(entry.path for entry in listing.entries), *listing.private_directories):
+    for path in (*(entry.path for entry in listing.entries), *listing.directory_masks):
         limit += measure_change(path)
     if options.delete and options.lists_changes:
         limit += MAX_LISTED_DELETION_BYTES

@@ -31,7 +31,7 @@ from gossipcache.node.commands.single_flight import _ClaimChain
 from gossipcache.node.copies.replicator import rank_nodes
 from gossipcache.node.names.conflicts import _build_copy_manifest
 from gossipcache.protocol import manifest
-from gossipcache.protocol.codec import decode, encode
+from gossipcache.protocol.codec import decode, encode, encode_builtins, to_validated_builtins
 from gossipcache.protocol.messages.paxos import Ballot, TransferredRegister
 from gossipcache.protocol.messages.schedule import AnnounceBatch, AnnouncedTask, AnnounceRequest
 from gossipcache.protocol.policy import SigningKeys
@@ -189,7 +189,10 @@ def _sign_manifest() -> manifest.SignedManifest:
             manifest.Patch(BlobId(make_noise(32, "base")), 1000, make_noise(32, "patch"), 2000),
         ),
     )
-    return manifest.sign_manifests([value, value], ALICE)[1]
+    # The saved values derive from the manifest's bytes, which lacked the later fields.
+    fields = to_validated_builtins(value)[: value.__struct_fields__.index("patches") + 1]
+    signed = ALICE.sign_batch(manifest.MANIFEST_DOMAIN, [encode_builtins(fields)] * 2)[1]
+    return manifest.SignedManifest(signed, value)
 
 
 def _write_live_record() -> bytes:

@@ -121,7 +121,15 @@ def _build_listing() -> Listing:
         DirectoryEntry(b"Z"),
         SymlinkEntry(b"a-link", b"a/b"),
     ]
-    return build_listing(entries, [b"", b"a/"])
+    return build_listing(entries, dict.fromkeys([b"", b"a/"], 0o077))
+
+
+def _build_listing_with_denied_bits() -> Listing:
+    entries = [
+        FileEntry(b"a/b", 3, executable=False, digest=make_noise(32), denied_bits=0o007),
+        FileEntry(b"c/d", 3, executable=False, digest=make_noise(32)),
+    ]
+    return build_listing(entries, {b"a/": 0o077, b"c/": 0o066})
 
 
 def _build_tar() -> str:
@@ -157,6 +165,9 @@ def _derive_segment_keys() -> list[bytes]:
 ENCODINGS = {
     "patch": Encoding(_write_patch, _apply_patch),
     "listing": Encoding(lambda: encode_listing(_build_listing()), decode_listing),
+    "listing with denied bits": Encoding(
+        lambda: encode_listing(_build_listing_with_denied_bits()), decode_listing
+    ),
     "bitfield": Encoding(
         lambda: bitmap.encode_bitfield(_PIECES.bits, _PIECES.total), bitmap.decode_bitfield
     ),

@@ -52,7 +52,7 @@ def test_write_is_refused_when_name_is_inside_directory(
         lambda: cache.get_or_create(name, lambda _: pytest.fail("its result would be refused")),
     ):
         with pytest.raises(Conflict):
-            write()  # type: ignore[no-untyped-call]
+            write()
 
     assert list_names(cache) == ["model", "other"]
     assert cache.read("model/config") == b"first"

@@ -442,15 +442,16 @@ def test_host_applies_patterns_of_file_when_it_deletes(
 
 
 @pytest.mark.slow
-def test_send_keeps_files_and_directories_private(hosts: FakeHosts, model: Path) -> None:
+@pytest.mark.parametrize("mask", [0o077, 0o027])
+def test_send_keeps_files_and_directories_closed(hosts: FakeHosts, model: Path, mask: int) -> None:
     output = hosts.a / "data/model"
-    (model / "weights").chmod(0o600)
-    (model / "sub").chmod(0o700)
+    (model / "weights").chmod(0o666 & ~mask)
+    (model / "sub").chmod(0o777 & ~mask)
     send(model, "a:data", rsh=hosts.rsh)
     assert describe(output) == describe(model)
 
-    model.chmod(0o700)
-    (model / "run").chmod(0o700)
+    model.chmod(0o777 & ~mask)
+    (model / "run").chmod(0o777 & ~mask)
     [status] = send(model, "a:data", rsh=hosts.rsh)
 
     assert count_changes(status) == (0, 2, 0)
