@@ -78,9 +78,7 @@ def test_methods_return_typed_results(daemon: EmbeddedDaemon, cache: Cache, tmp_
     assert cache.list(local=True) == ()
 
 
-def test_list_returns_cluster_entries(
-    daemon: EmbeddedDaemon, cache: Cache, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_list_returns_cluster_entries(daemon: EmbeddedDaemon, cache: Cache) -> None:
     for cid in ("b/2", "a", "b/1"):
         cache.import_bytes(b"content", cid)
     assert [task.name for task in cache.list()] == ["a", "b/1", "b/2"]
@@ -89,12 +87,9 @@ def test_list_returns_cluster_entries(
         ("b/1", 7, 1),
         ("b/2", 7, 1),
     ]
-    assert "incomplete" not in caplog.text
     daemon.report_silent_schedulers("c", "d")
-    assert len(cache.list()) == 3
-    assert "c, d" in caplog.text
     with pytest.raises(TimedOut):
-        Cache(daemon.home.path, consistent=True).list()
+        cache.list()
 
 
 def test_errors_are_typed(cache: Cache, tmp_path: Path) -> None:
@@ -602,13 +597,13 @@ def test_batch_import_checks_if_digest(cache: Cache, tmp_path: Path) -> None:
 
 
 def test_list_names_schedulers_when_silent_for_one_page_only(
-    cache: Cache, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    cache: Cache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     silent = tuple(NamedNode(name, name) for name in "cd")
     pages = [ClusterTasks((), nodes) for nodes in ((), silent, ())]
     monkeypatch.setattr(ControlClient, "iter_cluster_task_pages", lambda *_: iter(pages))
-    cache.list()
-    assert "c, d" in caplog.text
+    with pytest.raises(TimedOut, match="c, d"):
+        cache.list()
 
 
 def test_import_forwards_no_wait(daemon: EmbeddedDaemon, cache: Cache, tmp_path: Path) -> None:
