@@ -6,17 +6,24 @@ import errno
 import gc
 import io
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
-from gossipcache.client.api import Upload
+from gossipcache.client.api import ControlClient, Upload
 from gossipcache.client.file import EntryWriter
 from gossipcache.client.fsspec_paths import TAG_HINT
-from gossipcache.client.name_lookup import NameIsDirectory
 from gossipcache.client.warnings import warning_handler
-from gossipcache.errors import Conflict, EntryNotFound, NoSpace, NotPermitted, use_basic_hints
+from gossipcache.errors import (
+    Conflict,
+    EntryNotFound,
+    GossipcacheError,
+    NoSpace,
+    NotPermitted,
+    use_basic_hints,
+)
 from gossipcache.model.results import ImportResult
+from gossipcache.requests import ResolveRequest, TaskQuery
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -95,19 +102,33 @@ class FileWriter(EntryWriter):
 
     @contextmanager
     def _translate_errors(self) -> Iterator[None]:
-        try:
-            with translate_errors(str(self.name)):
+        task = TaskQuery(str(self.name), self._request.tag)
+        with translate_write_errors(self._find_node, task):
+            try:
                 yield
-        except Conflict as error:
-            if self._request.replace or error.code != Conflict.code:
-                raise
-            raise FileExistsError(errno.EEXIST, error.message, self.name) from error
+            except Conflict as error:
+                if self._request.replace or error.code != Conflict.code:
+                    raise
+                raise FileExistsError(errno.EEXIST, error.message, self.name) from error
 
 
 def log_warnings(result: ImportResult) -> None:
     """Log problems such as missing copies, because fsspec's callers never see the result."""
     for warning in result.warnings:
         warning_handler.get()(warning)
+
+
+@contextmanager
+def translate_write_errors(connect: Callable[[], ControlClient], task: TaskQuery) -> Iterator[None]:
+    """Like `translate_errors`, but also for the refusal to replace a directory by a file."""
+    with translate_errors(task.cid):
+        try:
+            yield
+        except Conflict as error:
+            with suppress(GossipcacheError):
+                if connect().send(ResolveRequest(task)).kind == "tree":
+                    raise IsADirectoryError(errno.EISDIR, str(error), task.cid) from error
+            raise
 
 
 @contextmanager
@@ -123,8 +144,6 @@ def translate_errors(path: str) -> Iterator[None]:
     except EntryNotFound as error:
         error.hint = f"run 'gossipcache ls' to list the names; {TAG_HINT}"
         raise FileNotFoundError(errno.ENOENT, str(error), path) from error
-    except NameIsDirectory as error:
-        raise IsADirectoryError(errno.EISDIR, str(error), path) from error
     except NotPermitted as error:
         raise PermissionError(errno.EACCES, str(error), path) from error
     except NoSpace as error:

@@ -1,4 +1,4 @@
-"""Find what a user means by a name that is spelled like a folder, or that is a directory."""
+"""Find what a user means by a name that is spelled like a folder."""
 
 from __future__ import annotations
 
@@ -8,25 +8,10 @@ from contextlib import contextmanager, suppress
 from msgspec.structs import replace
 
 from gossipcache.client.api import ControlClient
-from gossipcache.errors import Conflict, EntryNotFound, GossipcacheError, NodeUnreachable, TimedOut
+from gossipcache.errors import EntryNotFound, GossipcacheError
 from gossipcache.model.hints import format_command
 from gossipcache.model.ids import encode_task_name
 from gossipcache.requests import ListRequest, ResolveRequest, TaskQuery
-
-
-class NameIsDirectory(Conflict):
-    """A write has named a directory as if it were a file."""
-
-
-def check_not_directory(client: ControlClient, task: TaskQuery) -> None:
-    """Raise `NameIsDirectory` rather than let a file replace a directory entry."""
-    # Without a quorum, the write is provisional, and replaces only what this node can see.
-    with suppress(EntryNotFound, NodeUnreachable, TimedOut):
-        if client.send(ResolveRequest(task)).kind == "tree":
-            raise NameIsDirectory(
-                f"cannot write {task.display_name}: it is a directory",
-                "use another name, or delete the directory first",
-            )
 
 
 def strip_trailing_slash(connect: Callable[[], ControlClient], task: TaskQuery) -> TaskQuery:

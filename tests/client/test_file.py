@@ -47,7 +47,8 @@ def test_writer_streams_content_and_publishes_on_close(
         assert (file.tell(), daemon.read_all()) == (len(LARGE) + 5, {})
     file.close()
     assert daemon.read_all() == {("x", "v1"): b"a" + LARGE + numbers.tobytes()}
-    assert imports.requests == [ImportRequest(None, "x", "v1", pin=True, replace=True)]
+    expected = ImportRequest(None, "x", "v1", pin=True, replace=True, spares_directory=True)
+    assert imports.requests == [expected]
     assert file.result is not None
     assert file.result.size == len(LARGE) + 5
     with pytest.raises(ValueError, match="closed"):
