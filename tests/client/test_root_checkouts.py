@@ -51,11 +51,23 @@ def test_get_replaces_links_of_earlier_build(
     assert overwrite_and_get(daemon.cache) == CONTENT
 
 
-def test_get_links_download_until_it_is_the_last_copy(daemon: EmbeddedDaemon, source: Path) -> None:
+def test_linked_download_is_copied_before_its_source_relies_on_it(
+    daemon: EmbeddedDaemon, source: Path
+) -> None:
+    peer = daemon.add_peer()
+    daemon.cache.import_file(source, "model")
+    weights = get_weights(peer.cache)
+    assert weights.stat().st_nlink == 2
+    daemon.cache.delete("model", local=True)
+    weights.write_bytes(b"fine-tuned")
+    assert get_weights(peer.cache).read_bytes() == CONTENT
+
+
+def test_get_replaces_links_when_other_copy_is_lost(daemon: EmbeddedDaemon, source: Path) -> None:
     peer = daemon.add_peer()
     daemon.cache.import_file(source, "model")
     assert get_weights(peer.cache).stat().st_nlink == 2
-    daemon.cache.delete("model", local=True)
+    daemon.cache.delete("model", local=True, force=True)
     assert overwrite_and_get(peer.cache) == CONTENT
 
 

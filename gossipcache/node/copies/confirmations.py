@@ -15,6 +15,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 
 import trio
 
@@ -25,6 +26,7 @@ from gossipcache.errors import GossipcacheError
 from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.net.interface import Peer, RpcTransport
+from gossipcache.node.copies.roles import find_copy_role, has_links_of_root
 from gossipcache.node.members import Members
 from gossipcache.protocol.messages.records import split_into_messages
 from gossipcache.protocol.messages.replication import (
@@ -188,8 +190,34 @@ class CopyConfirmer:
                 for batch in split_into_messages(node_checks):
                     nursery.start_soon(ask, node, batch)
 
+    async def _unlink_if_needed(self, task_id: TaskId, blob_id: BlobId, peer: Peer) -> bool:
+        """Move a copy away from root's hard links, if it is needed once `peer` has dropped its own.
+
+        Returns False if that fails. `peer` may stop waiting, but finds it done when it asks again.
+        """
+        store, run = self.store, self.env.workers.run
+        reference = self.catalog.find_reference(task_id, blob_id)
+        if reference is None or blob_id not in self.catalog.linkable_blobs:
+            return True
+
+        def unlink() -> None:
+            with store.catalog.protect(blob_id):
+                blob, tree = store.catalog.get_blob(blob_id), store.reader.load_tree(blob_id)
+                store.rewriter.rewrite(blob, tree, keeps_links=False)
+
+        uncounted = {self.members.node_id, peer.node_id}
+        try:
+            if await run(partial(has_links_of_root, store, blob_id)):
+                signed = reference.signed
+                role = await find_copy_role(self.catalog, self.scheduler_client, signed, uncounted)
+                if role == "needed":
+                    await run(unlink)
+        except (GossipcacheError, OSError):
+            return False
+        return True
+
     async def _handle_request(
-        self, _peer: Peer, request: ConfirmCopiesRequest
+        self, peer: Peer, request: ConfirmCopiesRequest
     ) -> ConfirmCopiesResponse:
         """Tell another holder which of our copies it may rely on."""
         store = self.store
@@ -217,7 +245,7 @@ class CopyConfirmer:
         def get_status(blob_id: BlobId | None) -> CopyStatus:
             if self.is_draining:
                 return "draining"
-            if blob_id not in openable:
+            if blob_id not in openable or blob_id in exposed:
                 return "missing"
             if blob_id in evicting:
                 return "evicting"
@@ -225,6 +253,11 @@ class CopyConfirmer:
             is_reliable = blob is not None and blob.is_reliable and not blob.is_borrowed
             return "confirmed" if is_reliable else "missing"
 
+        exposed = set[BlobId]()
+        for task in request.tasks:
+            blob_id = find_copy(*task)
+            if blob_id is not None and not await self._unlink_if_needed(task[0], blob_id, peer):
+                exposed.add(blob_id)
         openable = await self.env.workers.run(find_openable_blobs)
         # There is no checkpoint from here on, so no eviction can end between reading a reference
         # and reading its mark.

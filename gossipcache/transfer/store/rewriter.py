@@ -37,17 +37,20 @@ class Rewriter:
     garbage: GarbageCollector
     _rewrite_lock: threading.Lock = field(default_factory=threading.Lock)
 
-    def rewrite(self, old: Blob, tree: DigestTree, *, may_borrow: bool = True) -> None:
+    def rewrite(
+        self, old: Blob, tree: DigestTree, *, may_borrow: bool = True, keeps_links: bool = True
+    ) -> None:
         """Move a blob to a new, private, durable file, keeping the pieces that are intact.
 
         Its segments are moved only if necessary, or if they are borrowed without `may_borrow`.
+        Without `keeps_links`, so are all that a user may have linked.
         """
         info, staging = old.info, Staging(self.files, self.quota)
         with self._rewrite_lock, ExitStack() as stack:
             stack.callback(staging.discard)
             if self.catalog.get_blob(old.blob_id).location != old.location:
                 return
-            segments, extra_bytes = self._plan_rewrite(old, tree, may_borrow)
+            segments, extra_bytes = self._plan_rewrite(old, tree, may_borrow, keeps_links)
             if extra_bytes > 0:
                 staging.reserve(extra_bytes)
             pieces = old.claimed
@@ -88,22 +91,22 @@ class Rewriter:
                 self.catalog.set_unsynced(blob.blob_id, False)
 
     def _plan_rewrite(
-        self, old: Blob, tree: DigestTree, may_borrow: bool
+        self, old: Blob, tree: DigestTree, may_borrow: bool, keeps_links: bool
     ) -> tuple[list[Segment], int]:
         """Return the segments of a rewritten blob, and the extra space that it needs.
 
         A segment that has to move has no file number yet.
         """
-        segments, extra_bytes = [], old.base_size - old.disk_bytes
+        segments, extra_bytes = [], old.base_size - (old.disk_bytes if keeps_links else 0)
         for item in old.segments:
             is_shared = self.catalog.is_shared(item)
             is_synced = is_shared or old.blob_id not in self.catalog.unsynced_blobs
             is_durable = is_synced and not self.files.is_detached(item.file_number)
-            is_allowed = may_borrow or not item.is_borrowed
+            is_allowed = (may_borrow or not item.is_borrowed) and (keeps_links or not item.is_file)
             if is_durable and is_allowed and self.segments.can_keep(item, old, tree):
                 segments.append(self.segments.stamp(item))
             else:
                 segments.append(replace(item, file_number=0, stamp=None, is_borrowed=False))
-                if is_shared or item.is_borrowed:  # The old file stays.
+                if is_shared or item.is_borrowed or not keeps_links:  # The old file stays.
                     extra_bytes += item.disk_bytes
         return segments, extra_bytes

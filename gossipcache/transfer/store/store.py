@@ -57,7 +57,9 @@ class Store:
         self.reader = reader = BlobReader(files, catalog, sidecars, segments)
         self.garbage = garbage = GarbageCollector(files, catalog)
         self.references = references = ReferenceWriter(catalog, sidecars, garbage)
-        rewriter = Rewriter(wall_time, files, catalog, sidecars, segments, quota, garbage)
+        self.rewriter = rewriter = Rewriter(
+            wall_time, files, catalog, sidecars, segments, quota, garbage
+        )
         self.verifier = Verifier(wall_time, files, catalog, sidecars, segments, reader, rewriter)
         self.committer = Committer(
             disk,

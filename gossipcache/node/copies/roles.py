@@ -12,7 +12,9 @@ from gossipcache.model.ids import BlobId, NodeId
 from gossipcache.model.results import CopyRole
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.schedule.client import SchedulerClient
+from gossipcache.system.filesystem import ROOT_UID
 from gossipcache.transfer.store.catalog import Catalog
+from gossipcache.transfer.store.store import Store
 
 LOOKUP_TIMEOUT_S = 2.0
 
@@ -26,10 +28,25 @@ def has_imported_files(catalog: Catalog, blob_id: BlobId) -> bool:
     return any(item.is_imported and item.retention != "cache" for item in references)
 
 
+def has_links_of_root(store: Store, blob_id: BlobId) -> bool:
+    """Return whether root has linked a file of a blob. Only the store's user may. This blocks."""
+    blob = store.catalog.find_blob(blob_id)
+    if blob is None or blob.is_borrowed:
+        return False
+    stats = [store.files.stat(blob), *map(store.files.stat_segment, blob.segments)]
+    return any(stat.links > 1 and stat.owner == ROOT_UID for stat in filter(None, stats))
+
+
 async def find_copy_role(
-    catalog: Catalog, scheduler_client: SchedulerClient, me: NodeId, signed: SignedManifest
+    catalog: Catalog,
+    scheduler_client: SchedulerClient,
+    signed: SignedManifest,
+    uncounted: set[NodeId],
 ) -> CopyRole:
-    """Return the role of our copy. It is needed unless the schedulers know of enough others."""
+    """Return the role of our copy. It is needed unless the schedulers know of enough others.
+
+    `uncounted` has this node, and any that is about to drop its copy.
+    """
     if has_imported_files(catalog, signed.blob_id):
         return "imported"
     if signed.manifest.retention == "cache":
@@ -38,6 +55,6 @@ async def find_copy_role(
         found = await scheduler_client.find_holders(
             signed.task_id, LOOKUP_TIMEOUT_S, signed.blob_id
         )
-        if len(set(found.complete) - {me}) >= signed.manifest.copies:
+        if len(set(found.complete) - uncounted) >= signed.manifest.copies:
             return "spare"
     return "needed"
