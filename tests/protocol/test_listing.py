@@ -255,8 +255,8 @@ def test_decode_rejects_private_directory_that_is_missing_or_misplaced(
 
 
 def test_encode_omits_denied_bits_when_there_are_none() -> None:
-    entries = [FileEntry(b"a/b", 1, False, ZERO, private=True), DirectoryEntry(b"c")]
-    listing = build_listing(entries, {b"a/": 0o077})
+    file = FileEntry(b"a/b", 1, False, ZERO, private=True)
+    listing = build_listing([file, DirectoryEntry(b"c")], {b"a/": 0o077})
 
     fields = msgspec.msgpack.decode(encode_listing(listing))
 
