@@ -30,6 +30,7 @@ from gossipcache.httpd.exchange import Exchange
 from gossipcache.httpd.ranges import send_content
 from gossipcache.model.hints import format_command
 from gossipcache.model.ids import is_digest_cid, is_in_build_cache, list_parent_names, normalize_cid
+from gossipcache.model.modes import split_mask
 from gossipcache.requests import CopyRequest, ImportRequest, TaskQuery
 
 URL_PREFIX = "/cache/"
@@ -163,7 +164,7 @@ class WebDavFrontend(Frontend):
                 self._paths.open(source) as (_, reader),
                 self.objects.stream(reader) as chunks,
             ):
-                await self.objects.put(put, chunks)
+                await self.objects.put(replace(put, **split_mask(reader.mask)), chunks)
         await exchange.respond(201)
 
     async def _send_directory_page(self, exchange: Exchange, directory: str) -> None:

@@ -6,6 +6,8 @@ import re
 from collections.abc import Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
+from functools import reduce
+from operator import or_
 
 from msgspec import structs
 
@@ -62,6 +64,7 @@ from gossipcache.gateway.s3.writes import (
     parse_copy_source,
 )
 from gossipcache.httpd.ranges import parse_range
+from gossipcache.model.modes import get_mask, split_mask
 from gossipcache.protocol.manifest import Manifest
 from gossipcache.requests import ImportRequest
 from gossipcache.system.env import Env
@@ -110,8 +113,9 @@ class UploadHandlers:
             async with self.paths.open(parse_copy_source(headers)) as (source, reader):
                 check_copy_conditions(headers, source)
                 start, stop = _parse_copy_range(headers.get("x-amz-copy-source-range"), source.size)
+                target = structs.replace(part, **split_mask(reader.mask))
                 async with self.objects.stream(reader, start, stop) as chunks:
-                    etag = await self.bodies.store_stream(part, chunks, checksums)
+                    etag = await self.bodies.store_stream(target, chunks, checksums)
             now = format_timestamp(self.clock.now())
             fields = format_fields(LastModified=now, ETag=etag)
             return fields + _format_part_checksums(checksums.get_checksums())
@@ -165,6 +169,8 @@ class UploadHandlers:
         check_space_for_checksums(options.metadata, known or verifier.get_checksums())
         etag = compute_multipart_etag(records)
         target = await build_put_request(self.paths, request, (*options.metadata, ("etag", etag)))
+        # The object is closed to whoever may not read the source of one of its parts.
+        target = structs.replace(target, **split_mask(reduce(or_, map(get_mask, parts))))
 
         def describe_content(target: ImportRequest) -> ImportRequest:
             entries = [checksum.header for checksum in known or verifier.get_checksums()]

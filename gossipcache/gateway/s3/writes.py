@@ -29,6 +29,7 @@ from gossipcache.gateway.s3.operations import S3Error, validate_delete_objects_e
 from gossipcache.gateway.s3.reads import evaluate_read_conditions, format_checksum
 from gossipcache.gateway.s3.request import S3Request, check_bucket_name, parse_object_url
 from gossipcache.gateway.s3.responses import format_error, send_document, send_slow_document
+from gossipcache.model.modes import split_mask
 from gossipcache.requests import CopyRequest, ImportRequest, Metadata, TaskQuery
 from gossipcache.system.concurrency import for_each_concurrent
 
@@ -87,6 +88,7 @@ class WriteHandlers:
         # replaced twice since we looked it up.
         async with self.paths.open(source_path) as (source, reader):
             check_copy_conditions(headers, source)
+            target = replace(target, **split_mask(reader.mask))
             if not is_replacing:
                 target = replace(target, metadata=extract_metadata(source.metadata))
             checksum = find_object_checksum(source)
