@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from base64 import b64decode
 from collections.abc import Mapping
@@ -62,6 +63,8 @@ _CHECKSUM_PREFERENCE = tuple(
     for name in ("sha256", "sha512", "sha1", "md5", "crc64nvme", "crc32c", "crc32")
 )
 
+_log = logging.getLogger(__name__)
+
 
 class _ObjectVersion(msgspec.Struct):
     size: int
@@ -79,7 +82,8 @@ class BucketMirror(OriginClient):
         address, _, self.bucket = origin.rpartition("/")
         super().__init__(address, "gateway.s3_origins")
         self._files = FileSender(context, "s3")
-        self._responses = ResponseCache(context)
+        # One slow answer says nothing about the next, and a sync would keep old bytes for good.
+        self._responses = ResponseCache(context, retry_interval_s=0.0)
         self._auth = _AwsAuth(address)
         self._workers = context.env.workers
         self._fresh_versions: TTLCache[str, _ObjectVersion] = TTLCache(
@@ -214,13 +218,13 @@ class BucketMirror(OriginClient):
             )
         params = sorted(item for item in request.query.items() if item[0] in _LISTING_PARAMS)
         path = f"/{self.bucket}?{urlencode(params, quote_via=quote)}".removesuffix("?")
-
-        async def fetch() -> bytes:
+        # Listings are not cached, because a sync deletes the files that an old one lacks.
+        try:
             document, _ = await self.read(path, self._auth)
-            await self._remember_listing(document, is_encoded="encoding-type" in request.query)
-            return document
-
-        document = await self._responses.revalidate(("s3", self.address, path), fetch)
+        except GossipcacheError as error:  # Many clients show only the status.
+            _log.warning("a request to an origin failed: %s", error.message)
+            raise
+        await self._remember_listing(document, is_encoded="encoding-type" in request.query)
         await request.exchange.respond(200, document, [XML_HEADER, SANDBOX_HEADER])
 
     async def _remember_listing(self, document: bytes, *, is_encoded: bool) -> None:

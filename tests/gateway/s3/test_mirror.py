@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import threading
 import zlib
 from base64 import b64encode
 from collections.abc import Iterator
@@ -129,6 +130,36 @@ def test_mirror_serves_no_older_version_than_it_has_listed_when_origin_is_down(
     assert send(gateways[0], "data/listed").status == 503
     monkeypatch.setattr(bucket, "is_down", False)
     assert send(gateways[0], "data/listed").body == b"new"
+
+
+@pytest.mark.slow
+def test_mirror_refuses_listing_when_origin_is_down(
+    bucket: FakeBucket, gateways: list[GatewayClient], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert send(gateways[0], "data?prefix=any").status == 200
+    monkeypatch.setattr(bucket, "is_down", True)
+    assert send(gateways[0], "data?prefix=any").status == 503
+
+
+@pytest.mark.slow
+def test_mirror_asks_origin_again_when_one_response_was_slow(
+    bucket: FakeBucket, gateways: list[GatewayClient], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bucket.put("slow", b"old")
+    assert send(gateways[0], "data/slow").body == b"old"
+    route, resumed = bucket.route, threading.Event()
+
+    def stall(request: OriginRequest) -> OriginResponse:
+        resumed.wait()
+        return route(request)
+
+    monkeypatch.setattr(bucket, "route", stall)
+    try:
+        assert send(gateways[0], "data/slow").body == b"old"
+    finally:
+        resumed.set()
+    bucket.put("slow", b"new")
+    assert send(gateways[0], "data/slow").body == b"new"
 
 
 @pytest.mark.slow
