@@ -6,7 +6,8 @@ published it. Files may come from any node, because each is verified against the
 
 A gated or private repository is *restricted*: the upstream decides on each request whether the
 caller may read it. Only the caller's own token is used for it. For other content, the caller's
-token or else the node's raises the upstream's rate limit.
+token or else the node's raises the upstream's rate limit. Once a repository is known to be
+restricted, so are the revisions that were cached while it was public.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from msgspec.structs import replace
 from gossipcache.errors import GossipcacheError, NodeUnreachable, NotFound
 from gossipcache.gateway.context import FrontendContext
 from gossipcache.gateway.huggingface.commits import (
+    MAIN_BRANCH,
     Commit,
     HubAccessDenied,
     HubNotFound,
@@ -141,7 +143,14 @@ class HubMirror:
         token = hub_token.get()
         key = build_revision_key(repository, revision)
         fetch = partial(self._fetch_revision, origin, repository, revision, token)
-        commit = await self._fetch_once(key, token, fetch)
+        try:
+            commit = await self._fetch_once(key, token, fetch)
+        except GossipcacheError as error:
+            is_closed = not token and _is_repository_closed(error)
+            # Otherwise every mistyped name would get a record.
+            if is_closed and await self.has_revision(repository, MAIN_BRANCH):
+                await self._record_restriction(repository, is_restricted=True)
+            raise
         may_refresh = revision != commit.id and not self._responses.is_origin_slow
         if may_refresh and await self._find(key, REVISION_CACHE_TTL_S) is None:
             refresh = partial(self._refresh, origin, repository, revision, commit, token)
@@ -151,11 +160,23 @@ class HubMirror:
             except GossipcacheError as error:
                 if _is_revision_missing(error):
                     raise
+        if not commit.is_restricted and await self._is_restricted(repository):
+            commit = replace(commit, is_restricted=True)
         commit = await self._add_files(origin, repository, commit, path, token)
         if commit.is_restricted:
             path = path if path in commit.files else commit.largest_path
             await self._authorize(origin, repository, commit, path, token)
         return commit
+
+    async def _is_restricted(self, repository: Repository) -> bool:
+        """Return whether the upstream has last said that a repository is not public."""
+        signed = await self._responses.find(_build_restriction_key(repository))
+        return signed is not None and signed.manifest.size > 0
+
+    async def _record_restriction(self, repository: Repository, *, is_restricted: bool) -> None:
+        if is_restricted != await self._is_restricted(repository):
+            response = CONFIRMED if is_restricted else b""
+            await self._responses.store(_build_restriction_key(repository), response)
 
     async def _find(self, key: MirrorKey, max_age_s: float = math.inf) -> Commit | None:
         signed = await self._responses.find(key)
@@ -185,11 +206,14 @@ class HubMirror:
     ) -> Commit:
         """Ask the upstream about a revision, and cache the answer under its commit id."""
         commit = await origin.fetch_commit(repository, revision, token)
+        # With a token, a commit also counts as restricted if the upstream does not say what it is.
+        if not commit.is_restricted or commit.about.get("gated") or commit.about.get("private"):
+            await self._record_restriction(repository, is_restricted=commit.is_restricted)
         key = build_revision_key(repository, commit.id)
         known = await self._find(key)
         if known is not None and known.is_restricted == commit.is_restricted:
             commit = known  # Fields such as the download count change all the time.
-        elif known is None or known.is_restricted:  # A public commit stays public.
+        elif known is None or known.is_restricted:  # A restriction may be lifted again.
             await self._store(key, commit)
         if not commit.is_large:
             # Otherwise an outage could leave a branch at a commit whose files we do not know.
@@ -216,6 +240,7 @@ class HubMirror:
             if token:  # A token that has expired must not close the repository to everyone.
                 return await self._refresh(origin, repository, revision, known, "")
             # The Hub gives the same answer for a private repository as for a deleted one.
+            await self._record_restriction(repository, is_restricted=True)
             commit = replace(known, is_restricted=True)
         return await self._store(key, commit)
 
@@ -280,17 +305,31 @@ class HubMirror:
         )
         try:
             await self._files.send(exchange, mirrored, headers)
-        except (HubAccessDenied, HubNotFound):
-            if commit.is_restricted or exchange.response_started or not token:
+        except (HubAccessDenied, HubNotFound) as error:
+            if commit.is_restricted:
                 raise
-            # It has been restricted since we cached the commit, which stays public.
+            # It has been restricted since we cached the commit, unless the token is at fault.
+            if not token and _is_repository_closed(error):
+                await self._record_restriction(repository, is_restricted=True)
+            if exchange.response_started or not token:
+                raise
             commit = replace(commit, is_restricted=True)
             await self._authorize(origin, repository, commit, path, token)
+            await self._record_restriction(repository, is_restricted=True)
             await self.send_file(exchange, repository, commit, path, headers)
 
 
 def _is_revision_missing(error: GossipcacheError) -> bool:
     return isinstance(error, HubNotFound) and error.hub_error_code == "RevisionNotFound"
+
+
+def _is_repository_closed(error: GossipcacheError) -> bool:
+    is_hidden = isinstance(error, HubNotFound) and error.hub_error_code == "RepoNotFound"
+    return is_hidden or isinstance(error, HubAccessDenied)
+
+
+def _build_restriction_key(repository: Repository) -> MirrorKey:
+    return ("hub-restricted", repository.path)
 
 
 def build_revision_key(repository: Repository, revision: str) -> MirrorKey:

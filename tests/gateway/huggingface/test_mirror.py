@@ -476,16 +476,16 @@ def test_mirror_stores_nothing_new_when_branch_is_unchanged(run_mirror: Scenario
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("error", "branch_status"),
+    ("error", "branch_status", "commit_status"),
     [
-        (RequestBlocked("403"), 200),
-        (HubNotFound("RepoNotFound", "404"), 404),
-        (HubNotFound("RevisionNotFound", "404"), 404),
-        (HubAccessDenied("403"), 403),
+        (RequestBlocked("403"), 200, 200),
+        (HubNotFound("RepoNotFound", "404"), 404, 404),
+        (HubNotFound("RevisionNotFound", "404"), 404, 200),
+        (HubAccessDenied("403"), 403, 403),
     ],
 )
-def test_mirror_serves_cached_commit_whatever_origin_says_later(
-    run_mirror: ScenarioRunner, error: GossipcacheError, branch_status: int
+def test_mirror_serves_cached_commit_until_origin_closes_repository(
+    run_mirror: ScenarioRunner, error: GossipcacheError, branch_status: int, commit_status: int
 ) -> None:
     async def test(scenario: MirrorScenario) -> None:
         await scenario.download(SCHEDULER, "model.py", "main")
@@ -494,13 +494,38 @@ def test_mirror_serves_cached_commit_whatever_origin_says_later(
         for node in (SCHEDULER, SCHEDULER, OTHER_SCHEDULER, PEER):
             response = await scenario.request(node, "/lab/model/resolve/main/model.py")
             assert response.status == branch_status
-        assert await scenario.download(OTHER_SCHEDULER, "model.py") == FILES["model.py"]
+        by_commit = f"/lab/model/resolve/{COMMIT}/model.py"
+        for target in (by_commit, f"/api/models/lab/model/revision/{COMMIT}"):
+            for node in (OTHER_SCHEDULER, PEER):
+                assert (await scenario.request(node, target)).status == commit_status
 
         scenario.origin.error, scenario.origin.is_up = None, False
+        response = await scenario.request(SCHEDULER, by_commit)
+        assert response.status == (200 if commit_status == 200 else 503)
         response = await scenario.request(SCHEDULER, "/lab/model/resolve/main/model.py")
         assert response.status == (200 if branch_status == 200 else 503)
         scenario.origin.is_up = True
         assert await scenario.download(SCHEDULER, "model.py", "main") == FILES["model.py"]
+
+    run_mirror(test)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("uncached", ["dev/model.py", f"{COMMIT}/model.bin"])
+def test_mirror_withholds_cached_commit_from_first_refusal_until_repository_is_public(
+    run_mirror: ScenarioRunner, uncached: str
+) -> None:
+    async def test(scenario: MirrorScenario) -> None:
+        await scenario.download(SCHEDULER, "model.py", "main")
+        scenario.origin.error = HubNotFound("RepoNotFound", "404")
+        for path in (uncached, f"{COMMIT}/model.py"):
+            assert (await scenario.request(SCHEDULER, f"/lab/model/resolve/{path}")).status == 404
+
+        scenario.origin.error = None
+        await trio.sleep(ORIGIN_AGE_S + 1)
+        await scenario.download(SCHEDULER, "model.py", "main")
+        scenario.origin.is_up = False
+        assert await scenario.download(PEER, "model.py") == FILES["model.py"]
 
     run_mirror(test)
 
