@@ -187,7 +187,9 @@ async def test_scheduler_lists_tasks_from_disk_when_restarted_alone(
         first.start(delay_s=5.0)
         cluster.board.revive(first.node_id)
         cluster.set_live([first.node_id])
-        assert await list_cids(first) == ["a", "b"]
+        page = await first.service.list_tasks("", None)
+        assert [task.name.cid for task in page.tasks] == ["a", "b"]
+        assert set(page.unresponsive) == {node.node_id for node in cluster.nodes[1:]}
 
 
 async def test_listing_waits_for_starting_scheduler(autojump_clock: MockClock) -> None:
