@@ -455,7 +455,7 @@ class RecordClient:
             schedulers, ListTasksRequest(prefix=prefix, after=after)
         )
         missing = tuple(node for node in schedulers if node not in responses)
-        unresponsive = missing if len(missing) > 1 else ()
+        unresponsive = () if self._are_pages_complete(schedulers, responses) else missing
         is_degraded = any(response.is_degraded for response in responses.values())
         if is_degraded and not self.local_replica.has_every_write:
             offline = {node for response in responses.values() for node in response.offline}
@@ -465,6 +465,16 @@ class RecordClient:
             await self._remove_deleted(listings)
         newest = tuple(rows[0] for rows in listings.values())
         return TaskListPage(newest, until, unresponsive, is_degraded)
+
+    def _are_pages_complete(
+        self, schedulers: Sequence[NodeId], responses: Mapping[NodeId, ListTasksResponse]
+    ) -> bool:
+        """Return whether `responses` include every write, unless the records are degraded."""
+        missing_count, replica = len(schedulers) - len(responses), self.local_replica
+        # After a pause, we may not have noticed yet that the other of two has gone offline.
+        if responses.keys() == {self.me} and replica.is_in_every_quorum:
+            return not missing_count or (missing_count == 1 and replica.has_every_write)
+        return missing_count <= 1
 
     async def _remove_deleted(self, listings: _Listings) -> None:
         """Read the tasks on which no two schedulers agree, and drop those that are gone."""
@@ -497,7 +507,7 @@ class RecordClient:
     ) -> dict[NodeId, ListTasksResponse]:
         """Request a page from every scheduler.
 
-        Returns once all but one of them have responded, or the timeout expires.
+        Returns once the pages are complete, or the timeout expires.
         """
         after = message.after
         responses: dict[NodeId, ListTasksResponse] = {}
@@ -521,7 +531,7 @@ class RecordClient:
             if after is not None and response.until is not None and response.until <= after:
                 return  # A cursor that does not advance would make the listing loop forever.
             responses[node] = response
-            is_complete = len(schedulers) - len(responses) < min(2, len(schedulers))
+            is_complete = self._are_pages_complete(schedulers, responses)
             if is_complete and not any(item.is_degraded for item in responses.values()):
                 nursery.cancel_scope.cancel()
 

@@ -149,7 +149,7 @@ class Reconfigurer:
         # to check with the leader.
         targets = (leader, *sorted(acceptor.wiped_members | acceptor.leaving_members))
         is_broadcast = leader == acceptor.me or not acceptor.ring.number
-        responses = await self._exchange_rings(live if is_broadcast else targets)
+        responses = await self.exchange_rings(live if is_broadcast else targets)
         self._consulted = set(live)
         if not acceptor.ring.number:
             self._has_seen_ring = any(other.ring.number for other in responses.values())
@@ -192,7 +192,7 @@ class Reconfigurer:
         ]
         return tuple(sorted([*members, *offline[: max(0, RECORD_REPLICAS - len(members))]]))
 
-    async def _exchange_rings(self, nodes: Iterable[NodeId]) -> RingResponses:
+    async def exchange_rings(self, nodes: Iterable[NodeId]) -> RingResponses:
         """Exchange rings with `nodes`, adopt any newer one, and return the responses."""
         acceptor = self._acceptor
         request = RingExchangeRequest(
@@ -248,7 +248,7 @@ class Reconfigurer:
             if isinstance(decided, Register):
                 acceptor.adopt_ring(decode(decided.value, VersionedRing))
         if acceptor.ring != ring:
-            await self._exchange_rings(live)
+            await self.exchange_rings(live)
 
     def _start_epoch_if_forgotten(
         self, members: tuple[NodeId, ...], responses: RingResponses, now_s: float

@@ -32,6 +32,7 @@ from gossipcache.dht.records.acceptor import (
     get_replicas,
 )
 from gossipcache.dht.records.clock import estimate_remote_time
+from gossipcache.dht.records.contact import TICK_INTERVAL_S, ContactTracker
 from gossipcache.dht.records.epoch import get_epoch_counter
 from gossipcache.dht.records.merge import (
     WritePermissions,
@@ -241,8 +242,7 @@ class RecordServer:
 
     def _reset_paxos_state(self) -> None:
         self.acceptor = Acceptor(self.me)
-        self._has_met_others = False
-        """Whether we have exchanged a message with another scheduler since we started."""
+        self._contact = ContactTracker(self.env.wall_time)
         self._names = NameTable(self.acceptor, self._get_offer)
         self._log = WriteAheadLog(
             self.env,
@@ -286,6 +286,7 @@ class RecordServer:
                 for name, loop in (
                     ("record repair loop", self._repair_loop),
                     ("ring reconfiguration loop", self._reconfigure_loop),
+                    ("scheduler contact loop", self._contact_loop),
                     ("journal watchdog", self._log.watchdog_loop),
                     ("journal probe loop", self._log.probe_loop),
                 ):
@@ -344,21 +345,34 @@ class RecordServer:
         """Whether this scheduler can tell what exists, even if it has no quorum.
 
         Every quorum of two includes it, so it has all confirmed writes. But if it was the first to
-        go offline, the other may have accepted provisional ones.
+        go offline or to be paused, the other may have accepted provisional ones.
         """
         state = self.acceptor.state
         # If a proposed ring was chosen, it may have quorums without us.
         if not self.is_in_every_quorum or not state.is_ready or state.next_ring.value:
             return False
         is_alone = state.ring.members == (self.me,)  # It lacks a quorum while its disk fails.
-        return is_alone or self._has_met_others or state.is_survivor
+        return is_alone or self._contact.has_met_others or state.is_survivor
 
     def _record_survival(self) -> None:
         """Remember across restarts whether the other of two schedulers went offline before us."""
-        if self._has_met_others:
+        if self._contact.has_met_others:
             offline = self.list_offline_members()
             is_last = bool(offline) and self.me not in offline
             self.acceptor.set_survivor(self.is_in_every_quorum and is_last)
+
+    @property
+    def _is_meeting_due(self) -> bool:
+        """Whether the other of two schedulers is online, and we have yet to meet it."""
+        is_pair = self.is_in_every_quorum and len(self.ring.members) == 2
+        return is_pair and not self._contact.has_met_others and not self.list_offline_members()
+
+    async def _contact_loop(self) -> None:
+        while True:
+            self._contact.tick()
+            if self._is_meeting_due:  # Idle schedulers send each other nothing.
+                self.trigger_reconfiguration()
+            await trio.sleep(TICK_INTERVAL_S)
 
     @property
     def is_needed(self) -> bool:
@@ -419,7 +433,8 @@ class RecordServer:
                     node, message, message_type, MAX_ROUND_TRIP_S
                 )
                 self._round_trips.record_response(sent_at)
-                self._has_met_others |= node != self.me
+                if node != self.me:
+                    self._contact.record_response(sent_at)
                 if isinstance(response, PaxosResponse):
                     now, local_s = trio.current_time(), self.env.wall_time()
                     wall_s = estimate_remote_time(response.wall_s, local_s, now - sent_at)
@@ -459,7 +474,8 @@ class RecordServer:
             raise NotReady("scheduler is starting or stopping")
         if self._log.fault:
             raise NotReady(f"the scheduler's disk is {self._log.fault}")
-        self._has_met_others |= peer.node_id != self.me
+        if peer.node_id != self.me:
+            self._contact.record_request()
         proposals = message.proposals if isinstance(message, PaxosAcceptRequest) else ()
         before = {
             proposal.key: self.acceptor.get_register(proposal.key)
@@ -512,6 +528,9 @@ class RecordServer:
         while True:
             self._wakeup = wakeup = trio.Event()
             ring = self.acceptor.ring
+            if self._is_meeting_due:
+                await self._reconfigurer.exchange_rings(ring.members)
+            self._record_survival()  # The step may be slow, and a pause during it ends our chance.
             await self._reconfigurer.step(self.env.wall_time())
             self._record_survival()
             await self._log.commit()
