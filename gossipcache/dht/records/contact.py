@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from math import inf
 
-import trio
-
 from gossipcache.model.config import SwimConfig
 
 TICK_INTERVAL_S = 0.5
@@ -21,9 +19,11 @@ class ContactTracker:
     Call `tick` every `TICK_INTERVAL_S`.
     """
 
-    def __init__(self, wall_time: Callable[[], float]) -> None:
-        self._wall_time = wall_time
-        self._ticked_at, self._ticked_at_wall_s = trio.current_time(), wall_time()
+    def __init__(
+        self, *, monotonic_time: Callable[[], float], wall_time: Callable[[], float]
+    ) -> None:
+        self._monotonic_time, self._wall_time = monotonic_time, wall_time
+        self._ticked_at, self._ticked_at_wall_s = monotonic_time(), wall_time()
         self._resumed_at = -inf
         self._has_met = False
 
@@ -36,12 +36,12 @@ class ContactTracker:
     def _is_tick_overdue(self) -> bool:
         # The monotonic clock stands still while the system is suspended. A step of the wall clock
         # looks the same, and costs one more meeting.
-        gap_s = trio.current_time() - self._ticked_at
+        gap_s = self._monotonic_time() - self._ticked_at
         return max(gap_s, self._wall_time() - self._ticked_at_wall_s) > MAX_TICK_GAP_S
 
     def tick(self) -> None:
         """Note that the process is running, and forget the meeting if it has been paused."""
-        now = trio.current_time()
+        now = self._monotonic_time()
         if self._is_tick_overdue():
             self._has_met, self._resumed_at = False, now
         self._ticked_at, self._ticked_at_wall_s = now, self._wall_time()

@@ -242,7 +242,9 @@ class RecordServer:
 
     def _reset_paxos_state(self) -> None:
         self.acceptor = Acceptor(self.me)
-        self._contact = ContactTracker(self.env.wall_time)
+        self._contact = ContactTracker(
+            monotonic_time=trio.current_time, wall_time=self.env.wall_time
+        )
         self._names = NameTable(self.acceptor, self._get_offer)
         self._log = WriteAheadLog(
             self.env,

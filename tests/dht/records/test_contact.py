@@ -61,7 +61,7 @@ async def test_listing_is_incomplete_when_other_is_silent_after_suspend(
 
 
 async def test_tracker_keeps_meeting_when_process_is_only_busy(autojump_clock: MockClock) -> None:
-    tracker = ContactTracker(trio.current_time)
+    tracker = ContactTracker(monotonic_time=trio.current_time, wall_time=trio.current_time)
     tracker.record_request()
     for _ in range(10):
         autojump_clock.jump(3.0)
@@ -70,7 +70,8 @@ async def test_tracker_keeps_meeting_when_process_is_only_busy(autojump_clock: M
 
 
 async def test_tracker_ignores_messages_from_before_pause(autojump_clock: MockClock) -> None:
-    tracker, sent_at = ContactTracker(trio.current_time), trio.current_time()
+    tracker = ContactTracker(monotonic_time=trio.current_time, wall_time=trio.current_time)
+    sent_at = trio.current_time()
     autojump_clock.jump(4.0)
     tracker.record_request()
     tracker.record_response(sent_at)
