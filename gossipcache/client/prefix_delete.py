@@ -16,6 +16,7 @@ from gossipcache.errors import (
     UsageError,
     from_code,
 )
+from gossipcache.model.ids import is_sha256_cid
 from gossipcache.model.results import ClusterEntry, ClusterTasks, PrefixDeleteResult
 from gossipcache.requests import (
     MAX_BATCH_ENTRIES,
@@ -45,11 +46,21 @@ def plan_deletion(client: ControlClient, prefix: str, keep_last: int) -> PrefixD
         raise UsageError(f"invalid number of entries to keep: {keep_last}", "pass 0 or more")
     listing = client.list_cluster_tasks(prefix)
     tasks = sorted(require_complete(listing, prefix), key=lambda task: task.last_change)
-    newest = list(dict.fromkeys(_identify_unit(task, prefix) for task in reversed(tasks)))
+    # An image that was pushed by its digest is no version of a tag, so it must not displace one.
+    versions = [task for task in tasks if not _is_image_by_digest(task)]
+    newest = list(dict.fromkeys(_identify_unit(task, prefix) for task in reversed(versions)))
     kept_units = set(newest[:keep_last])
+    if keep_last:
+        kept_units.update(
+            _identify_unit(task, prefix) for task in filter(_is_image_by_digest, tasks)
+        )
     deleted = tuple(task for task in tasks if _identify_unit(task, prefix) not in kept_units)
     kept = tuple(task for task in tasks if _identify_unit(task, prefix) in kept_units)
     return PrefixDeleteResult(deleted, kept, dry_run=True, degraded=listing.degraded)
+
+
+def _is_image_by_digest(task: ClusterEntry) -> bool:
+    return task.kind == "index" and is_sha256_cid(task.tag)
 
 
 def _identify_unit(task: ClusterEntry, prefix: str) -> tuple[str, str]:
