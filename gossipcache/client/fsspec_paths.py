@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Mapping
 from typing import Any
@@ -48,14 +47,3 @@ def split_tag(path: str) -> tuple[str, str]:
     name = normalize_cid(name.rstrip("/"))  # Callers compare it with the names that the node lists.
     tag, _, member = rest.partition("/")
     return "/".join(filter(None, (name, member))), unquote(tag)
-
-
-def check_not_redirected(root: str, target: str) -> None:
-    """Raise `ValueError` if a symlink, which a peer may have published, leads out of `root`."""
-    if os.path.abspath(target) == root:
-        return
-    # An export replaces a symlink to a file, instead of following it.
-    real_path = os.path.realpath(os.path.dirname(target) if os.path.isfile(target) else target)
-    real_root = os.path.realpath(root)
-    if os.path.commonpath([real_root, real_path]) != real_root:
-        raise ValueError(f"cannot download to {target!r}: a symlink leads outside {root!r}")

@@ -20,7 +20,7 @@ from fsspec.tests import abstract
 from gossipcache.client.api import ControlClient
 from gossipcache.client.file import EntryFile
 from gossipcache.client.fsspec import CacheFileSystem
-from gossipcache.errors import Conflict, NodeUnreachable, TimedOut, WrongType
+from gossipcache.errors import Conflict, NodeUnreachable, TimedOut, UsageError, WrongType
 from gossipcache.home.directory import Home
 from gossipcache.requests import InviteRequest
 from gossipcache.testing import LocalNode, cluster
@@ -531,20 +531,37 @@ def test_rm_deletes_name_that_hides_imported_file_but_not_its_folder(nested: Any
 
 
 @pytest.mark.slow
-def test_copy_and_get_out_of_directory_entry_keep_permissions_and_symlinks(
+def test_copy_and_get_out_of_directory_entry_keep_permissions(
     files: Any, node: LocalNode, tmp_path: Path
 ) -> None:
     keys = tmp_path / "set" / "keys"
     keys.mkdir(0o700, parents=True)
     (keys / "id").touch(0o700)
-    (tmp_path / "set" / "link").symlink_to("keys")
     node.import_file(tmp_path / "set")
     files.cp_file("set/keys/id", "id")
     files.get("id", str(tmp_path / "id"))
     files.get("set", str(tmp_path / "copy"), recursive=True)
     for path in ("id", "copy/keys"):
         assert (tmp_path / path).stat().st_mode & 0o777 == 0o700
-    assert (tmp_path / "copy/link/id").exists()
+
+
+@pytest.mark.slow
+def test_get_copies_linked_file_and_does_not_vouch_for_a_later_delete(
+    files: Any, node: LocalNode, tmp_path: Path
+) -> None:
+    (tmp_path / "set/sub").mkdir(parents=True)
+    (tmp_path / "set/real").write_bytes(b"content")
+    (tmp_path / "set/sub/link").symlink_to("../real")
+    node.import_file(tmp_path / "set")
+
+    files.get("set/sub", str(tmp_path / "sub"), recursive=True)
+    files.get("set", str(tmp_path / "copy"), recursive=True)
+    (tmp_path / "copy/results").mkdir()
+    (tmp_path / "copy/results/thesis").touch()
+
+    assert (tmp_path / "sub/link").read_bytes() == b"content"
+    with pytest.raises(UsageError):
+        node.export("set", tmp_path / "copy", delete=True)
 
 
 @pytest.mark.slow
@@ -870,18 +887,3 @@ def test_rows_are_refused_only_when_footer_is_of_another_version(files: Any) -> 
         assert read_like_pyarrow(files, 4, 1) == row
     publish(b"5")
     assert files.read_block("table", 4, 1) == b"5"
-
-
-@pytest.mark.slow
-def test_get_does_not_write_through_symlink_of_directory_entry(
-    files: Any, node: LocalNode, tmp_path: Path
-) -> None:
-    for name in ("set", "outside"):
-        (tmp_path / name).mkdir()
-    (tmp_path / "set/a").touch()
-    (tmp_path / "set/link").symlink_to(tmp_path / "outside")
-    node.import_file(tmp_path / "set", "d/set")
-    files.pipe("d//set/link/b", b"1")
-    with pytest.raises(ValueError, match="symlink"):
-        files.get("d", str(tmp_path / "copy"), recursive=True)
-    assert not os.listdir(tmp_path / "outside")

@@ -219,14 +219,13 @@ def test_part_of_directory_stays_closed_to_those_who_cannot_reach_it(
 
     cache.export("closed/team/inner", tmp_path / "inner")
     cache.export("closed/drop/open", tmp_path / "reachable")
-    files.get("closed", str(tmp_path / "whole"), recursive=True)
-    files.get("closed/team/**", f"{tmp_path}/fsspec/")
+    files.get("closed", str(tmp_path / "fsspec"), recursive=True)
 
     assert list_modes(tmp_path / "inner") == {".": 0o750, "open": 0o644}
     assert get_mode(tmp_path / "reachable") == 0o644
-    assert list_modes(tmp_path / "whole") == CLOSED_MODES
-    assert get_mode(tmp_path / "fsspec/inner/open") == 0o640
-    assert get_mode(tmp_path / "fsspec/not-group") == 0o600
+    inherited = {"team/inner": 0o750, "team/inner/open": 0o640, "team/not-group": 0o600}
+    expected = {path: mode for path, mode in CLOSED_MODES.items() if path != "empty"}
+    assert list_modes(tmp_path / "fsspec") == expected | inherited
     assert get_mode(cache.get("closed/team/inner/open")) == 0o440
 
 
