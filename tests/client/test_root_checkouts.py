@@ -77,3 +77,20 @@ def test_get_does_not_link_download_that_counts_as_a_copy(
     peer = daemon.add_peer()
     daemon.cache.import_file(source, "model", copies=2)
     assert get_weights(peer.cache).stat().st_nlink == 1
+
+
+@pytest.mark.parametrize("has_other_file", [False, True])
+def test_import_shares_no_file_that_root_has_linked(
+    daemon: EmbeddedDaemon, source: Path, has_other_file: bool
+) -> None:
+    peer = daemon.add_peer()
+    daemon.cache.import_file(source, "model")
+    linked = get_weights(peer.cache)
+    assert linked.stat().st_nlink == 2
+    if has_other_file and source.is_dir():
+        (source / "other").touch()
+    peer.cache.import_file(source, "own")
+
+    linked.write_bytes(b"fine-tuned")
+
+    assert peer.cache.read("own/weights" if source.is_dir() else "own", timeout_s=10) == CONTENT

@@ -26,7 +26,7 @@ from gossipcache.errors import GossipcacheError
 from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.net.interface import Peer, RpcTransport
-from gossipcache.node.copies.roles import find_copy_role, has_links_of_root
+from gossipcache.node.copies.roles import find_copy_role
 from gossipcache.node.members import Members
 from gossipcache.protocol.messages.records import split_into_messages
 from gossipcache.protocol.messages.replication import (
@@ -207,7 +207,7 @@ class CopyConfirmer:
 
         uncounted = {self.members.node_id, peer.node_id}
         try:
-            if await run(partial(has_links_of_root, store, blob_id)):
+            if await run(partial(store.files.has_links_of_root, self.catalog.get_blob(blob_id))):
                 signed = reference.signed
                 role = await find_copy_role(self.catalog, self.scheduler_client, signed, uncounted)
                 if role == "needed":

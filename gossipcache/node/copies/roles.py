@@ -12,9 +12,7 @@ from gossipcache.model.ids import BlobId, NodeId
 from gossipcache.model.results import CopyRole
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.schedule.client import SchedulerClient
-from gossipcache.system.filesystem import ROOT_UID
 from gossipcache.transfer.store.catalog import Catalog
-from gossipcache.transfer.store.store import Store
 
 LOOKUP_TIMEOUT_S = 2.0
 
@@ -26,15 +24,6 @@ def has_imported_files(catalog: Catalog, blob_id: BlobId) -> bool:
     sharers = {blob_id}.union(*(catalog.list_segment_holders(item.key) for item in segments))
     references = (item for sharer in sharers for item in catalog.list_referrers(sharer))
     return any(item.is_imported and item.retention != "cache" for item in references)
-
-
-def has_links_of_root(store: Store, blob_id: BlobId) -> bool:
-    """Return whether root has linked a file of a blob. Only the store's user may. This blocks."""
-    blob = store.catalog.find_blob(blob_id)
-    if blob is None or blob.is_borrowed:
-        return False
-    stats = [store.files.stat(blob), *map(store.files.stat_segment, blob.segments)]
-    return any(stat.links > 1 and stat.owner == ROOT_UID for stat in filter(None, stats))
 
 
 async def find_copy_role(

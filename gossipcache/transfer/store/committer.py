@@ -252,12 +252,16 @@ class Committer:
         """Return the reason why a stored blob cannot take the references `added`, if any.
 
         A user's files are copied before they get a name that the user's edits must not harm.
-        That includes the names of a copy that they have just `replaced`.
+        That includes the names of a copy that they have just `replaced`, and files that root has
+        linked.
         """
         try:
             blob = self.catalog.get_blob(blob_id)
             if blob.is_borrowed and not self.catalog.may_borrow(replaced or blob, added):
                 self.rewriter.rewrite(blob, self.reader.load_tree(blob_id), may_borrow=False)
+                self.reader.open_complete(blob_id).close()
+            elif any(map(_must_stay, added)) and self.files.has_links_of_root(blob):
+                self.rewriter.rewrite(blob, self.reader.load_tree(blob_id), keeps_links=False)
                 self.reader.open_complete(blob_id).close()
         except (NoSpace, EntryNotFound) as error:
             return error
@@ -309,7 +313,7 @@ class Committer:
         for item in staging.segments:
             if not item.key:  # Otherwise, the import adopted it unread from its base.
                 staged = self.segments.freeze(item)
-                item = self.segments.share(staged, new.info, new.tree, protections, verify=True)
+                item = self.segments.share(staged, new.info, new.tree, protections, is_import=True)
             segments.append(replace(by_key.setdefault(item.key, item), offset=item.offset))
         return tuple(segments)
 
@@ -321,6 +325,10 @@ class Committer:
         if stat is None or stat.size + segment_bytes != new.info.size:
             raise IntegrityError("the staged file was modified before it could be stored")
         return 0 if new.link else stat.allocated_bytes
+
+
+def _must_stay(reference: Reference) -> bool:
+    return reference.is_imported and reference.retention != "cache"
 
 
 def _verify_unshared(file: DiskFile, blob: Blob, new: NewBlob) -> None:

@@ -49,7 +49,7 @@ class DownloadStarter:
         self, manifest: Manifest, tree: DigestTree, protections: ExitStack
     ) -> list[Segment]:
         return [
-            self.segments.share(Segment(*extent), manifest.blob, tree, protections, verify=False)
+            self.segments.share(Segment(*extent), manifest.blob, tree, protections, is_import=False)
             for extent in manifest.segments
         ]
 

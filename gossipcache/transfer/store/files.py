@@ -31,7 +31,7 @@ from msgspec.structs import replace
 from gossipcache.errors import GossipcacheError, NoSpace
 from gossipcache.model.ids import BlobId
 from gossipcache.requests import MAX_SMALL_IMPORT_BYTES
-from gossipcache.system.filesystem import Disk, DiskFile, FileStat, OpenMode, ReadOnlyFile
+from gossipcache.system.filesystem import ROOT_UID, Disk, DiskFile, FileStat, OpenMode, ReadOnlyFile
 from gossipcache.system.segmented_file import Extent, SegmentedFile
 from gossipcache.transfer.store.quota import SpaceQuota
 from gossipcache.transfer.store.rows import Blob, LinkStamp, Location, Segment
@@ -268,6 +268,11 @@ class ContentFiles:
     def stat_segment(self, segment: Segment) -> FileStat | None:
         return self.stat_number(segment.file_number)
 
+    def has_links_of_root(self, blob: Blob) -> bool:
+        """Return whether root has linked a file of a blob, other than by importing it."""
+        stats = [self.stat(blob), *map(self.stat_segment, blob.segments)]
+        return not blob.is_borrowed and any(map(is_linked_by_root, stats))
+
     def create(self, number: int, size: int) -> DiskFile:
         """Create a sparse file.
 
@@ -492,6 +497,11 @@ def round_up_to_block(size_bytes: int) -> int:
 def may_be_linked(stat: FileStat) -> bool:
     """Return whether a content file may have links. We make it read-only before linking it."""
     return stat.links > 1 or not stat.mode & 0o200
+
+
+def is_linked_by_root(stat: FileStat | None) -> bool:
+    """Return whether a content file has a link that no mode protects. Only its owner links it."""
+    return stat is not None and stat.links > 1 and stat.owner == ROOT_UID
 
 
 def _parse_number(name: str) -> int:
