@@ -9,15 +9,17 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
+from weakref import ref
 
 from gossipcache.client.api import ControlClient, Upload
-from gossipcache.client.file import EntryWriter
+from gossipcache.client.file import EntryWriter, find_text_wrappers
 from gossipcache.client.fsspec_paths import TAG_HINT
 from gossipcache.client.warnings import warning_handler
 from gossipcache.errors import (
     Conflict,
     EntryNotFound,
     GossipcacheError,
+    Interrupted,
     NoSpace,
     NotPermitted,
     use_basic_hints,
@@ -32,10 +34,17 @@ if TYPE_CHECKING:
 class CompressedWriter(io.BufferedIOBase):
     """Closes a file after its compressor. Most of those leave it open, and so unpublished."""
 
-    def __init__(self, compressor: io.BufferedIOBase, file: EntryWriter) -> None:
+    def __init__(self, compressor: io.BufferedIOBase, file: FileWriter) -> None:
         self._compressor = compressor
         self._file = file
         self._dealloc_warn = file._dealloc_warn
+        self._has_wrapper = False
+        file.compressor = ref(compressor)
+
+    def readable(self) -> bool:
+        """Return False. An `io.TextIOWrapper` asks this when it is created."""
+        self._has_wrapper = True
+        return False
 
     def writable(self) -> bool:
         return True
@@ -51,6 +60,12 @@ class CompressedWriter(io.BufferedIOBase):
         self._compressor.close()
         self._file.close()
 
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        if error is None and self._has_wrapper and not self.closed:
+            for wrapper in find_text_wrappers(self):
+                wrapper.flush()
+        self.close()
+
     def __del__(self) -> None:
         # The base class would close the file, and so publish it although it may be incomplete.
         self._dealloc_warn(self)
@@ -65,6 +80,7 @@ class FileWriter(EntryWriter):
     """
 
     _had_pending_text = False
+    compressor: ref[io.BufferedIOBase] | None = None
 
     @property
     def closed(self) -> bool:
@@ -91,10 +107,24 @@ class FileWriter(EntryWriter):
     def commit(self) -> None:
         if self._is_finished:
             return
+        if not (self._autocommit or self.closed):  # A transaction has ended.
+            self._collect_unclosed()
         with self._translate_errors():
             super().commit()
         assert self.result is not None
         log_warnings(self.result)
+
+    def _collect_unclosed(self) -> None:
+        """Collect the text of a file that is still open, or raise if a compressor holds data."""
+        compressor = self.compressor and self.compressor()
+        if compressor and not compressor.closed:
+            compressor.close()  # It would write to the file when it is collected.
+            self.discard()
+            raise Interrupted(
+                f"cannot import {self.name!r}: its compressor is still open",
+                "close the file before the transaction ends",
+            )
+        self._prepare_end_of_block()
 
     def _send(self, data: ReadableBuffer) -> Upload:
         with self._translate_errors():

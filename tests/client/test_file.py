@@ -117,7 +117,7 @@ def test_close_raises_when_it_discards_content_in_exception_handler(
 @pytest.mark.slow
 def test_writer_says_so_on_stderr_when_never_closed(daemon: EmbeddedDaemon) -> None:
     program = """if True:
-        import fsspec, gossipcache, sys
+        import fsspec, gossipcache, logging, sys
         cache = gossipcache.Cache(sys.argv[1])
         files = fsspec.filesystem("gossipcache", home=sys.argv[1])
         cache.open("dropped", "wb").write(b"data")
@@ -127,11 +127,23 @@ def test_writer_says_so_on_stderr_when_never_closed(daemon: EmbeddedDaemon) -> N
         files.transaction.files.clear()
         cache.open("closed", "w").close()
         held = cache.open("held", "w")
+        logging.basicConfig(stream=cache.open("log", "w"))
+        with cache.open("exited", "w"), files.open("exited too", "wb"):
+            sys.exit(0)
     """
     command = [sys.executable, "-c", program, str(daemon.home.path)]
     stderr = subprocess.run(command, capture_output=True, text=True, check=True).stderr
     named = sorted(line.split("'")[1] for line in stderr.splitlines())
-    assert named == ["compressed", "dropped", "held", "text", "uncommitted"]
+    assert named == [
+        "compressed",
+        "dropped",
+        "exited",
+        "exited too",
+        "held",
+        "log",
+        "text",
+        "uncommitted",
+    ]
     assert daemon.read_all() == {("closed", ""): b""}
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import gzip
+import io
 import os
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -20,7 +21,14 @@ from fsspec.tests import abstract
 from gossipcache.client.api import ControlClient
 from gossipcache.client.file import EntryFile
 from gossipcache.client.fsspec import CacheFileSystem
-from gossipcache.errors import Conflict, NodeUnreachable, TimedOut, UsageError, WrongType
+from gossipcache.errors import (
+    Conflict,
+    Interrupted,
+    NodeUnreachable,
+    TimedOut,
+    UsageError,
+    WrongType,
+)
 from gossipcache.home.directory import Home
 from gossipcache.requests import InviteRequest
 from gossipcache.testing import LocalNode, cluster
@@ -887,3 +895,22 @@ def test_rows_are_refused_only_when_footer_is_of_another_version(files: Any) -> 
         assert read_like_pyarrow(files, 4, 1) == row
     publish(b"5")
     assert files.read_block("table", 4, 1) == b"5"
+
+
+def test_transaction_saves_unclosed_text_and_refuses_unclosed_compressor(files: Any) -> None:
+    with files.transaction:
+        text = files.open("text", "w")
+        text.write("data")
+    with pytest.raises(Interrupted), files.transaction:
+        compressed = files.open("compressed", "wb", compression="gzip")
+        compressed.write(b"data")
+
+    assert files.cat("*") == {"text": b"data"}
+
+
+def test_compressed_file_saves_text_of_held_wrapper(files: Any) -> None:
+    with files.open("text", "wb", compression="gzip") as file:
+        wrapper = io.TextIOWrapper(file)
+        wrapper.write("data")
+
+    assert gzip.decompress(files.cat_file("text")) == b"data"
