@@ -267,3 +267,21 @@ def test_single_file_becomes_closed_to_others_in_every_output(
 
     outputs = [tmp_path / name for name in ("linked", "updated", "copied", "batched")]
     assert {get_mode(path) & 0o477 for path in (*outputs, cache.get("key"))} == {0o440}
+
+
+@pytest.mark.slow
+def test_repeated_import_closes_file_and_only_replace_opens_it(
+    daemon: EmbeddedDaemon, tmp_path: Path
+) -> None:
+    source, cache, reader = tmp_path / "key", daemon.cache, daemon.add_peer().cache
+    source.write_bytes(b"secret")
+    exported = []
+    for number, (mode, replace) in enumerate(
+        [(0o644, False), (0o640, False), (0o644, False), (0o644, True)]
+    ):
+        source.chmod(mode)
+        cache.import_file(source, replace=replace)
+        reader.export("key", tmp_path / str(number))
+        exported.append(get_mode(tmp_path / str(number)))
+
+    assert exported == [0o644, 0o640, 0o640, 0o644]
