@@ -11,14 +11,14 @@ import select
 import stat
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from pathlib import PurePath
+from pathlib import Path, PurePath
 from typing import BinaryIO, NamedTuple
 
 from msgspec.structs import replace
 
 from gossipcache.client.caller_errors import raise_if_callers
 from gossipcache.errors import NotPermitted, UsageError, from_os_error
-from gossipcache.model.modes import derive_mask, split_mask
+from gossipcache.model.modes import derive_inner_mask, derive_mask, get_mask, split_mask
 from gossipcache.model.units import clamp_mtime
 from gossipcache.requests import ImportRequest
 
@@ -141,8 +141,18 @@ def add_file_attributes(request: ImportRequest, mode: int, mtime_ns: int) -> Imp
     is_executable = bool(mode & stat.S_IXUSR)
     # A shell may keep a here-document in a temporary file, whose mode the user has not chosen.
     mask = 0 if str(request.path).startswith(_DESCRIPTOR_PATHS) else derive_mask(mode)
+    mask |= get_mask(request)
     recorded_ns = clamp_mtime(mtime_ns) if request.times else None
     return replace(request, executable=is_executable, mtime_ns=recorded_ns, **split_mask(mask))
+
+
+def find_inherited_mask(path: Path, root: Path) -> int:
+    """Return the mask that excludes whoever cannot get from the directory `root` to `path`."""
+    mask = 0
+    for parent in path.parents:
+        if parent.is_relative_to(root):
+            mask |= derive_mask(parent.stat().st_mode, is_directory=True)
+    return derive_inner_mask(mask)
 
 
 def read_small_file(request: ImportRequest, limit_bytes: int) -> tuple[ImportRequest, bytes] | None:

@@ -285,3 +285,17 @@ def test_repeated_import_closes_file_and_only_replace_opens_it(
         exported.append(get_mode(tmp_path / str(number)))
 
     assert exported == [0o644, 0o640, 0o640, 0o644]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", ["overwrite", "create"])
+def test_fsspec_put_closes_files_in_place_of_their_directories(
+    daemon: EmbeddedDaemon, closed: Path, tmp_path: Path, mode: str
+) -> None:
+    files = CacheFileSystem(home=str(daemon.home.path), skip_instance_cache=True)
+
+    files.put(str(closed), "folder", recursive=True, mode=mode)
+    files.get("folder", str(tmp_path / "out"), recursive=True)
+
+    assert get_mode(tmp_path / "out/team/inner/open") == 0o640
+    assert get_mode(tmp_path / "out/drop/open") == 0o644
