@@ -868,9 +868,9 @@ def test_read_of_several_files_raises_when_their_directory_is_replaced(
     read()
 
 
-def read_like_pyarrow(files: Any, start: int, count: int) -> bytes:
-    assert files.isfile("table")
-    with files.open("table") as file:
+def read_like_pyarrow(files: Any, start: int, count: int, path: str = "table") -> bytes:
+    assert files.isfile(path)
+    with files.open(path) as file:
         file.seek(start % file.size)
         return bytes(file.read(count))
 
@@ -901,9 +901,11 @@ def test_transaction_saves_unclosed_text_and_refuses_unclosed_compressor(files: 
     with files.transaction:
         text = files.open("text", "w")
         text.write("data")
-    with pytest.raises(Interrupted), files.transaction:
-        compressed = files.open("compressed", "wb", compression="gzip")
-        compressed.write(b"data")
+    files.start_transaction()
+    compressed = files.open("compressed", "wb", compression="gzip")
+    compressed.write(b"data")
+    with pytest.raises(Interrupted):
+        files.end_transaction()
 
     assert files.cat("*") == {"text": b"data"}
 
@@ -914,3 +916,46 @@ def test_compressed_file_saves_text_of_held_wrapper(files: Any) -> None:
         wrapper.write("data")
 
     assert gzip.decompress(files.cat_file("text")) == b"data"
+
+
+@pytest.mark.slow
+def test_directory_of_tables_is_read_at_the_version_that_was_listed(
+    files: Any, node: LocalNode, tmp_path: Path
+) -> None:
+    def publish(row: bytes) -> None:
+        for name in "abc":
+            (tmp_path / name).write_bytes(b"PAR1" + row * 100 + b"PAR1")
+        node.import_file(tmp_path, "set", replace=True)
+
+    def read(name: str) -> bytes:
+        read_like_pyarrow(files, -20, 20, f"set/{name}")
+        return read_like_pyarrow(files, 4, 1, f"set/{name}")
+
+    publish(b"1")
+    files.find("set")
+    assert read("a") == b"1"
+    publish(b"2")
+
+    assert read("a") == b"2", "its earlier read was complete"
+    files.info("set/b")
+    assert read("b") == b"2", "it is read by itself"
+    with pytest.raises(Conflict):
+        read("c")
+    files.find("set")
+    assert list(map(read, "abc")) == [b"2"] * 3
+
+
+@pytest.mark.slow
+def test_range_of_replaced_table_can_be_read_on_second_try(files: Any) -> None:
+    def read(start: int) -> bytes:
+        with files.open("table") as file:
+            file.seek(start)
+            return bytes(file.read(20))
+
+    files.pipe("table", b"PAR1" + b"1" * 100 + b"PAR1")
+    read(88)
+    files.pipe("table", b"PAR1" + b"2" * 100 + b"PAR1")
+
+    with pytest.raises(Conflict):
+        read(4)
+    assert read(4) == b"2" * 20
