@@ -8,6 +8,7 @@ import trio
 
 from gossipcache.errors import Conflict, EntryNotFound, QuorumLost
 from sim.cluster.cluster import SimCluster
+from sim.faults import Pause
 from sim.harness.scenario import ScenarioContext, scenario
 
 DETECTION_S = 40.0
@@ -34,7 +35,7 @@ async def missed_writes(ctx: ScenarioContext) -> None:
 
 @scenario("missed-writes-in-a-pair", nodes=2)
 async def missed_writes_in_a_pair(ctx: ScenarioContext) -> None:
-    """Turn off one of two machines; only the one that went on may call a name absent."""
+    """Turn off or pause one of two machines; only the one that went on may call a name absent."""
     cluster, rng = ctx.cluster, ctx.cluster.streams.get("scenario")
     await cluster.start_cluster(2)
     cluster.oracle.is_linearizable = False
@@ -48,6 +49,27 @@ async def missed_writes_in_a_pair(ctx: ScenarioContext) -> None:
         cluster.report_violation(f"{survivor} went on alone, but cannot list after its restart")
     await cluster.start(absent)
     await trio.sleep(DETECTION_S)  # The import had no quorum, so it has yet to be replayed.
+
+    sleeper, other = rng.sample(cluster.running_names(), 2)
+    paused_at = await ctx.faults.inject(Pause(node=sleeper, for_s=2 * DETECTION_S))
+    await trio.sleep(DETECTION_S)
+    await cluster.import_content(other, "slept-through", 100)
+    await cluster.kill(other)
+    for delay_s in (0.0, DETECTION_S):
+        await trio.sleep_until(paused_at + 2 * DETECTION_S + delay_s)
+        if await _list_if_complete(cluster, sleeper) is not None:
+            cluster.report_violation(f"{sleeper} calls its listing complete after a pause")
+    await cluster.start(other)
+    await trio.sleep(DETECTION_S)
+
+    await cluster.kill(other)
+    await trio.sleep(DETECTION_S)
+    await ctx.faults.inject(Pause(node=sleeper, for_s=DETECTION_S))
+    await trio.sleep(2 * DETECTION_S)
+    if await _list_if_complete(cluster, sleeper) != ["missed", "slept-through"]:
+        cluster.report_violation(f"{sleeper} went on alone, but cannot list after its pause")
+    await cluster.start(other)
+    await trio.sleep(DETECTION_S)
 
 
 async def _miss_import(cluster: SimCluster, absent: str, others: list[str]) -> None:
