@@ -364,9 +364,9 @@ PROBING_READERS = {
         kinds=FILE,
         choose_name=lambda case: (f"oci/{case.directory.name}", "latest"),
     ),
-    # A digest has no versions. The 404 makes a client push the layer again.
+    # A digest has no versions. Only HEAD says 404, which makes a client push the layer again.
     "OCI layer": Reader(
-        request("/v2/image/blobs/{case.name}", status=404),
+        request("/v2/image/blobs/{case.name}"),
         kinds=FILE,
         pasts=[Past.NOTHING],
         choose_name=lambda case: (case.compute_sha256(NEW), ""),
