@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import logging
+import math
 import re
 from base64 import b64decode
 from collections.abc import Mapping
@@ -62,8 +62,6 @@ _CHECKSUM_PREFERENCE = tuple(
     f"x-amz-checksum-{name}"
     for name in ("sha256", "sha512", "sha1", "md5", "crc64nvme", "crc32c", "crc32")
 )
-
-_log = logging.getLogger(__name__)
 
 
 class _ObjectVersion(msgspec.Struct):
@@ -218,13 +216,15 @@ class BucketMirror(OriginClient):
             )
         params = sorted(item for item in request.query.items() if item[0] in _LISTING_PARAMS)
         path = f"/{self.bucket}?{urlencode(params, quote_via=quote)}".removesuffix("?")
-        # Listings are not cached, because a sync deletes the files that an old one lacks.
-        try:
+
+        async def fetch() -> bytes:
             document, _ = await self.read(path, self._auth)
-        except GossipcacheError as error:  # Many clients show only the status.
-            _log.warning("a request to an origin failed: %s", error.message)
-            raise
-        await self._remember_listing(document, is_encoded="encoding-type" in request.query)
+            await self._remember_listing(document, is_encoded="encoding-type" in request.query)
+            return document
+
+        # A sync deletes the files that an old listing lacks, so only an outage justifies one.
+        key = ("s3", self.address, path)
+        document = await self._responses.revalidate(key, fetch, max_delay_s=math.inf)
         await request.exchange.respond(200, document, [XML_HEADER, SANDBOX_HEADER])
 
     async def _remember_listing(self, document: bytes, *, is_encoded: bool) -> None:

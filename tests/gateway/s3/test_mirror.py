@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import threading
+import time
 import zlib
 from base64 import b64encode
 from collections.abc import Iterator
@@ -15,6 +16,7 @@ from urllib.parse import parse_qsl, quote
 import pytest
 
 from gossipcache.gateway.mirror.names import build_mirror_name
+from gossipcache.gateway.objects import MAX_RESPONSE_DELAY_S
 from gossipcache.gateway.s3.sigv4 import parse_sigv4
 from gossipcache.httpd.exchange import HttpRequest
 from gossipcache.node.commands.single_flight import build_claim_name
@@ -133,12 +135,22 @@ def test_mirror_serves_no_older_version_than_it_has_listed_when_origin_is_down(
 
 
 @pytest.mark.slow
-def test_mirror_refuses_listing_when_origin_is_down(
+def test_mirror_repeats_a_listing_only_when_origin_is_down(
     bucket: FakeBucket, gateways: list[GatewayClient], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert send(gateways[0], "data?prefix=any").status == 200
+    newer = b"<ListBucketResult>newer</ListBucketResult>"
+    assert send(gateways[0], "data?prefix=late").status == 200
+
+    def delay(_request: OriginRequest) -> OriginResponse:
+        time.sleep(MAX_RESPONSE_DELAY_S + 0.5)
+        return OriginResponse(200, body=newer)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(bucket, "route", delay)
+        assert send(gateways[0], "data?prefix=late").body == newer
     monkeypatch.setattr(bucket, "is_down", True)
-    assert send(gateways[0], "data?prefix=any").status == 503
+
+    assert send(gateways[0], "data?prefix=late").body == newer
 
 
 @pytest.mark.slow
