@@ -168,7 +168,9 @@ class Recorder:
     async def read_body(self, _limit_bytes: int = 0) -> bytes:
         return self.request_body
 
-    async def start_response(self, status: int, headers: Headers) -> None:
+    async def start_response(
+        self, status: int, headers: Headers, *, has_more: bool = False
+    ) -> None:
         self.status, self.headers, self.response_started = status, dict(headers), True
 
     async def write(self, data: bytes) -> None:
