@@ -53,6 +53,9 @@ def test_resolve_looks_up_parents_together_and_only_after_miss() -> None:
         await world.import_content("n0", "folder/a/b/name", 10)
         assert await count_names_per_lookup("folder/a/b/name") == [1]
         assert await count_names_per_lookup(PATH) == [1, 5, 1]
+        async with world.node("n3").open_reader(query(PATH)) as reader:
+            await reader.read(0, 10)
+        assert await count_names_per_lookup(PATH) == [5]
         assert await count_names_per_lookup("missing", exists=False) == [1]
         assert await count_names_per_lookup("no/such/file", exists=False) == [1, 3]
 
