@@ -20,6 +20,7 @@ from gossipcache.errors import (
     EntryNotFound,
     GossipcacheError,
     Interrupted,
+    IsDirectory,
     NoSpace,
     NotPermitted,
     use_basic_hints,
@@ -174,6 +175,8 @@ def translate_errors(path: str) -> Iterator[None]:
     except EntryNotFound as error:
         error.hint = f"run 'gossipcache ls' to list the names; {TAG_HINT}"
         raise FileNotFoundError(errno.ENOENT, str(error), path) from error
+    except IsDirectory as error:
+        raise IsADirectoryError(errno.EISDIR, str(error), path) from error
     except NotPermitted as error:
         raise PermissionError(errno.EACCES, str(error), path) from error
     except NoSpace as error:

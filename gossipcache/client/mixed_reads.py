@@ -14,7 +14,7 @@ from cachetools import LRUCache
 from gossipcache.client.cache import READ_BUFFER_BYTES
 from gossipcache.client.file import EntryFile
 from gossipcache.errors import Conflict
-from gossipcache.model.results import StatResult
+from gossipcache.model.results import ContentResult, StatResult
 
 MAX_REMEMBERED_FOOTERS = 4096
 MAX_REMEMBERED_LISTINGS = 64
@@ -22,29 +22,27 @@ _PARQUET_ENDINGS = (b"PAR1", b"PARE")
 _TRAILER_BYTES = 8
 """The length of the footer, and one of those endings. A long footer takes a second read."""
 
-_first_seen: ContextVar[dict[tuple[str, str], StatResult] | None] = ContextVar(
-    "directories", default=None
-)
+_first_seen: ContextVar[dict[tuple[str, str], int] | None] = ContextVar("directories", default=None)
 
 
-def note_directory(found: StatResult) -> None:
+def note_directory(found: StatResult | ContentResult, tag: str) -> None:
     """Tell `require_same_directories` of a lookup that may have led into a directory entry."""
     seen = _first_seen.get()
     if seen is not None and (found.path or found.kind == "tree"):
-        seen.setdefault((found.name, found.tag), found)
+        seen.setdefault((found.name, tag), found.version)
 
 
 @contextmanager
 def require_same_directories(stat: Callable[[str, str], StatResult]) -> Iterator[None]:
     """Raise `Conflict` if the block has read from a directory entry that is replaced by its end."""
-    seen: dict[tuple[str, str], StatResult] = {}
+    seen: dict[tuple[str, str], int] = {}
     token = _first_seen.set(seen)
     try:
         yield
     finally:
         _first_seen.reset(token)
-    for (name, tag), first in seen.items():
-        if stat(name, tag).version != first.version:
+    for (name, tag), version in seen.items():
+        if stat(name, tag).version != version:
             raise _make_replaced_error(name)
 
 
