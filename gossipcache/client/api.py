@@ -30,6 +30,7 @@ from gossipcache.client.http import (
     StaleConnection,
 )
 from gossipcache.client.sources import ImportSource, add_file_attributes, read_small_file
+from gossipcache.client.warnings import warning_handler
 from gossipcache.errors import (
     ConnectionLost,
     EntryNotFound,
@@ -64,6 +65,7 @@ from gossipcache.model.warnings import OFFLINE_CAUSE
 from gossipcache.requests import (
     MAX_SMALL_IMPORT_BYTES,
     MAX_TIMEOUT_S,
+    BatchReadRequest,
     ClaimRequest,
     ContentRequest,
     FetchRequest,
@@ -382,6 +384,26 @@ class ControlClient:
             line.get_result()
             response.finish()
 
+    def read_batch(
+        self, request: BatchReadRequest, names: Sequence[str]
+    ) -> Iterator[tuple[int, bytes | GossipcacheError]]:
+        """Yield the index of each name with its content or error, in the order of arrival."""
+        request = msgspec.structs.replace(request, consistent=self._consistent)
+        body, parts = json.dumps(names).encode(), dict[int, list[bytes]]()
+        with closing(self._start(request, {"Content-Type": JSON_TYPE}, body)) as response:
+            while (line := response.read_line()).entry is not None:
+                if line.error is not None:
+                    parts.pop(line.entry, None)
+                    error = line.error
+                    yield line.entry, from_code(error.code, error.message, error.hint)
+                    continue
+                parts.setdefault(line.entry, []).extend(response.iter_bytes(line.bytes or 0))
+                if not line.more:
+                    yield line.entry, b"".join(parts.pop(line.entry))
+            for warning in line.get_result()["warnings"]:
+                warning_handler.get()(warning)
+            response.finish()
+
     def wait_for_version(self, task: TaskQuery, after: EntryVersion | None) -> EntryVersion:
         """Wait until the task has a version newer than `after`, and return the newest one.
 
@@ -573,6 +595,8 @@ class _Line(msgspec.Struct):
     """In the response to a batch, the index of the request."""
     bytes: int | None = None
     """The length of the content that follows the line."""
+    more: bool = False
+    """Whether more of that entry's content follows."""
     total: int = 0
     waits_for: str | None = None
 

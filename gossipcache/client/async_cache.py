@@ -233,6 +233,7 @@ class AsyncCache:
     import_bytes = _make_async(Cache.import_bytes)
     get = _make_async(Cache.get, FILE_CALL_DESCRIPTORS)
     read = _make_async(Cache.read)
+    read_many = _make_async(Cache.read_many)
     files = _make_async(Cache.files)
     export = _make_async(Cache.export, FILE_CALL_DESCRIPTORS)
     export_files = _make_async(Cache.export_files, FILE_CALL_DESCRIPTORS)

@@ -172,12 +172,22 @@ def translate_errors(path: str) -> Iterator[None]:
     try:
         with use_basic_hints():
             yield
-    except EntryNotFound as error:
+    except GossipcacheError as error:
+        translated = translate_error(error, path)
+        if translated is error:
+            raise
+        raise translated from error
+
+
+def translate_error(error: GossipcacheError, path: str) -> Exception:
+    """Return what `translate_errors` raises for `error`."""
+    if isinstance(error, EntryNotFound):
         error.hint = f"run 'gossipcache ls' to list the names; {TAG_HINT}"
-        raise FileNotFoundError(errno.ENOENT, str(error), path) from error
-    except IsDirectory as error:
-        raise IsADirectoryError(errno.EISDIR, str(error), path) from error
-    except NotPermitted as error:
-        raise PermissionError(errno.EACCES, str(error), path) from error
-    except NoSpace as error:
-        raise OSError(errno.ENOSPC, str(error), path) from error
+        return FileNotFoundError(errno.ENOENT, str(error), path)
+    if isinstance(error, IsDirectory):
+        return IsADirectoryError(errno.EISDIR, str(error), path)
+    if isinstance(error, NotPermitted):
+        return PermissionError(errno.EACCES, str(error), path)
+    if isinstance(error, NoSpace):
+        return OSError(errno.ENOSPC, str(error), path)
+    return error

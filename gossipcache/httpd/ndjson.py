@@ -78,7 +78,7 @@ class BatchResultWriter:
         self.count += 1
         if isinstance(outcome, GossipcacheError):
             self.failed += 1
-            self._pending.append(encode_line({"entry": index, "error": _error_to_dict(outcome)}))
+            self._pending.append(encode_entry_error(index, outcome))
         else:
             self._pending.append(encode_line({"entry": index, "result": outcome}))
         self._wakeup.set()
@@ -116,6 +116,11 @@ def encode_line(value: object) -> bytes:
 def encode_error_line(error: GossipcacheError) -> bytes:
     """Encode `error` as a line of the form `{"error": {"code", "message", "hint"}}`."""
     return encode_line({"error": _error_to_dict(error)})
+
+
+def encode_entry_error(index: int, error: GossipcacheError) -> bytes:
+    """Encode the error of one entry of a batch."""
+    return encode_line({"entry": index, "error": _error_to_dict(error)})
 
 
 def _error_to_dict(error: GossipcacheError) -> dict[str, str]:

@@ -859,8 +859,9 @@ def test_read_of_several_files_raises_when_their_directory_is_replaced(
         return result
 
     publish("old")
-    read_file = getattr(files, f"{method}_file")
-    monkeypatch.setattr(files, f"{method}_file", read_and_replace)
+    step = "get_file" if method == "get" else "_read_many"
+    read_file = getattr(files, step)
+    monkeypatch.setattr(files, step, read_and_replace)
     targets = [str(tmp_path / "out")] if method == "get" else []
     read = partial(getattr(files, method), "set/*", *targets)
     with pytest.raises(Conflict):

@@ -41,6 +41,7 @@ USER_ROUTES = {
     "GET /v1/usage",
     "HEAD /v1/entries/{name}/content",
     "POST /v1/contents",
+    "POST /v1/reads",
     "POST /v1/deletions",
     "POST /v1/imports",
     "POST /v1/lookup",

@@ -55,6 +55,7 @@ ROWS = {
     "get of a directory": Row(lambda call: call("get", "tree"), needs_holder=True),
     "get_or_create": Row(lambda call: call("get_or_create", "file", Path.touch)),
     "read": Row(lambda call: call("read", "file"), needs_holder=True),
+    "read_many": Row(lambda call: call("read_many", ["file", "tree/file"])),
     "open": Row(_read, needs_holder=True),
     "open for writing": Row(_write),
     "files": Row(lambda call: call("files", "tree"), needs_holder=True),

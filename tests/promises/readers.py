@@ -289,6 +289,9 @@ WAITING_READERS = {
     "open(whole=False)": Reader(raises(partial(read_opened, whole=False))),
     "open(path)": Reader(raises(partial(read_opened, path=LARGE_FILE)), kinds=DIRECTORY),
     "read": Reader(raises(lambda case: case.reader.read(case.name))),
+    "read_many": Reader(
+        raises(lambda case: raise_first_error(case.reader.read_many, [case.large_file_name]))
+    ),
     "read of a range": Reader(raises(read_first_byte)),
     "AsyncCache.read": Reader(raises(read_asynchronously)),
     # The record alone says that a single file has no listing.

@@ -1,0 +1,236 @@
+"""Read many files for one request, in the manner of AIStore's GetBatch.
+
+The names are taken a slice at a time. Each slice goes through three steps, and each step leaves to
+the next what it cannot do:
+
+1. Small entries are resolved and fetched together.
+2. The paths inside directories are resolved together, and read directory by directory.
+3. The rest is read one by one. That also finds the right error for each failure.
+
+A directory is resolved once for the whole request, so all of its files come from one version.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import aclosing, asynccontextmanager, nullcontext, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import NamedTuple
+
+import trio
+from msgspec.structs import replace
+
+from gossipcache.errors import Conflict, GossipcacheError, normalize_error
+from gossipcache.model.ids import TaskId, list_parent_names
+from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
+from gossipcache.node.commands.export import Exporter
+from gossipcache.node.commands.holder_probe import SHORT_PROBE_DELAY_S, probe_holders
+from gossipcache.node.commands.read import ReaderFactory, TaskReader
+from gossipcache.node.commands.stat import Inspector
+from gossipcache.node.names.indexes import select_blob
+from gossipcache.node.names.resolver import Resolver, get_inner_path, list_candidates
+from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.protocol.tar import TaskByteRange
+from gossipcache.requests import MAX_BATCHED_FILE_BYTES, FetchRequest, TaskQuery
+from gossipcache.system.concurrency import for_each_concurrent
+from gossipcache.system.filesystem import Buffer
+
+SLICE_NAMES = 256
+MAX_GROUP_BYTES = 8 * 2**20
+"""How much of a cached directory is read in one thread switch, and held in memory."""
+MAX_CONCURRENT_READS = 8
+MIN_TIMEOUT_S = 0.001
+
+
+class Chunk(NamedTuple):
+    """A part of the file at `position` in the batch, or the error that voids its earlier parts."""
+
+    position: int
+    content: Buffer | GossipcacheError
+    is_last: bool = True
+
+
+Deliver = Callable[[Sequence[Chunk]], Awaitable[None]]
+"""Sends chunks to the client. It may be called concurrently."""
+
+
+@dataclass
+class BatchReader:
+    """Reads batches of files."""
+
+    resolver: Resolver
+    exporter: Exporter
+    readers: ReaderFactory
+    inspector: Inspector
+
+    async def read_many(
+        self,
+        queries: Sequence[TaskQuery],
+        deliver: Deliver,
+        *,
+        fails_fast: bool = False,
+        timeout_s: float | None = None,
+    ) -> None:
+        """Deliver the content or the error of each query. See `ContentRequest.fails_fast`."""
+        deadline = trio.current_time() + (timeout_s or math.inf)
+        batch = _Batch(self, queries, deliver, fails_fast, deadline)
+        for start in range(0, len(queries), SLICE_NAMES):
+            await batch.read_slice(range(start, min(start + SLICE_NAMES, len(queries))))
+
+
+@dataclass
+class _Batch:
+    """The state of one request."""
+
+    services: BatchReader
+    queries: Sequence[TaskQuery]
+    deliver: Deliver
+    fails_fast: bool
+    deadline: float
+    _versions: dict[TaskId, SignedManifest] = field(default_factory=dict)
+    """The version at which each directory was first resolved."""
+    _pending: dict[int, None] = field(default_factory=dict)
+
+    @property
+    def _remaining_s(self) -> float:
+        """The timeout of a step. To the services, 0 would mean that there is none."""
+        return max(MIN_TIMEOUT_S, round(self.deadline - trio.current_time(), 3))
+
+    async def read_slice(self, positions: range) -> None:
+        self._pending = dict.fromkeys(positions)
+        await self._read_small_entries()
+        members = await self._group_by_directory()
+        await for_each_concurrent(
+            members.items(), lambda item: self._read_directory(*item), limit=MAX_CONCURRENT_READS
+        )
+        await for_each_concurrent(list(self._pending), self._read_alone, limit=MAX_CONCURRENT_READS)
+
+    async def _send(self, chunks: Sequence[Chunk]) -> None:
+        for chunk in chunks:
+            if chunk.is_last:
+                del self._pending[chunk.position]
+        if chunks:
+            await self.deliver(chunks)
+
+    async def _read_small_entries(self) -> None:
+        is_member = self.services.resolver.is_in_known_directory
+        positions = [item for item in self._pending if not is_member(self.queries[item])]
+        if not positions:
+            return
+        found = {}
+        # The last step needs some time too, because it can say whom a read is waiting for.
+        with suppress(GossipcacheError), trio.move_on_after(self._remaining_s / 2):
+            fetches = [FetchRequest(self.queries[position]) for position in positions]
+            found = await self.services.exporter.export_inline(fetches)
+        await self._send([Chunk(positions[index], data) for index, (data, _) in found.items()])
+
+    async def _group_by_directory(self) -> dict[TaskId, list[int]]:
+        paths = {}
+        for position in self._pending:
+            parents = list_parent_names(self.queries[position].cid)
+            if parents:
+                paths[position] = list_candidates(self.queries[position], parents)
+        if not paths:
+            return {}
+        timeout_s = min(LOOKUP_TIMEOUT_S, self._remaining_s)
+        lookups = await self.services.resolver.look_up_paths(list(paths.values()), timeout_s)
+        members = defaultdict(list)
+        for position, lookup in zip(paths, lookups, strict=True):
+            directory = lookup.directory
+            if directory is None or directory.reference is None:
+                continue
+            try:
+                lookup.accept_if_stale(self.queries[position])
+            except GossipcacheError as error:
+                await self._send([Chunk(position, error)])
+                continue
+            self.services.resolver.remember(directory.reference)
+            self._versions.setdefault(directory.task_id, directory.reference.signed)
+            members[directory.task_id].append(position)
+        return members
+
+    @asynccontextmanager
+    async def _open(self, query: TaskQuery, path: str | None = None) -> AsyncIterator[TaskReader]:
+        stat = partial(self.services.inspector.stat_path, replace(query, blob_id=None))
+        async with (
+            probe_holders(stat, SHORT_PROBE_DELAY_S) if self.fails_fast else nullcontext(),
+            self.services.readers.open_reader(
+                query, path=path, prefetch=False, timeout_s=self._remaining_s
+            ) as reader,
+        ):
+            yield reader
+
+    async def _read_directory(self, task_id: TaskId, positions: list[int]) -> None:
+        signed = self._versions[task_id]
+        paths = {position: get_inner_path(self.queries[position], signed) for position in positions}
+        try:
+            async with self._open(select_blob(signed)) as reader:
+                found = {position: reader.find_file(path) for position, path in paths.items()}
+                files = [(position, file) for position, file in found.items() if file is not None]
+                await self._read_members(reader, sorted(files, key=lambda item: item[1].offset))
+        except (GossipcacheError, OSError) as error:
+            failed = [position for position in positions if position in self._pending]
+            await self._send([Chunk(position, normalize_error(error)) for position in failed])
+        for position, path in paths.items():
+            if position in self._pending:  # It is missing, or a subdirectory.
+                await self._read_alone(position, select_blob(signed), path)
+
+    async def _read_members(
+        self, reader: TaskReader, files: Sequence[tuple[int, TaskByteRange]]
+    ) -> None:
+        if reader.is_cached:
+            await self._read_cached_members(reader, files)
+        remaining = [(position, file) for position, file in files if position in self._pending]
+        for _, file in remaining:  # The pieces arrive while we read the first ones.
+            reader.blob.want_range(file, file)
+        for position, file in remaining:
+            await self._stream(position, reader.iter_file(file), file.size)
+
+    async def _read_cached_members(
+        self, reader: TaskReader, files: Sequence[tuple[int, TaskByteRange]]
+    ) -> None:
+        groups: defaultdict[int, dict[int, TaskByteRange]] = defaultdict(dict)
+        total_bytes = 0
+        for position, file in files:
+            if file.size <= MAX_BATCHED_FILE_BYTES:
+                total_bytes += file.size
+                groups[total_bytes // MAX_GROUP_BYTES][position] = file
+        for group in groups.values():
+            contents = await reader.blob.read_members(list(group.values()))
+            pairs = zip(group, contents, strict=True)
+            await self._send(
+                [Chunk(position, data) for position, data in pairs if data is not None]
+            )
+
+    async def _read_alone(
+        self, position: int, query: TaskQuery | None = None, path: str | None = None
+    ) -> None:
+        try:
+            async with self._open(query or self.queries[position], path) as reader:
+                reader.check_is_file()
+                self._check_same_version(reader)
+                await self._stream(position, reader.iter_chunks(), reader.size)
+        except (GossipcacheError, OSError) as error:
+            if position in self._pending:
+                await self._send([Chunk(position, normalize_error(error))])
+
+    def _check_same_version(self, reader: TaskReader) -> None:
+        """Raise `Conflict` if a path, whose first lookup has failed, leads to another version."""
+        if not reader.path:
+            return
+        first = self._versions.setdefault(reader.signed.task_id, reader.signed)
+        if first.blob_id != reader.signed.blob_id:
+            name = first.manifest.display_name
+            raise Conflict(f"cannot read {name}: it was replaced during the read", "read it again")
+
+    async def _stream(self, position: int, chunks: AsyncGenerator[Buffer, None], size: int) -> None:
+        """Deliver a file. A reader withholds the last chunk until the file has been verified."""
+        if not size:
+            await self._send([Chunk(position, b"")])
+        async with aclosing(chunks):
+            async for chunk in chunks:
+                size -= len(chunk)
+                await self._send([Chunk(position, chunk, is_last=not size)])
