@@ -6,6 +6,7 @@ import time
 from pathlib import Path
 from random import Random
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -167,3 +168,17 @@ def test_fsspec_does_not_wait_for_dead_holder(tmp_path: Path) -> None:
 
         assert list(map(type, errors.values())) == [NodeUnreachable] * 2
         assert time.monotonic() - started_at < 20, "an export would wait 45 s for each"
+
+
+def test_fsspec_finds_a_folder_with_one_page_of_its_names(
+    daemon: EmbeddedDaemon, cache: Cache, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "file").touch()
+    cache.import_files((tmp_path / "file", f"folder/{number}") for number in range(600))
+    records = daemon.node.services.records
+    pages = AsyncMock(wraps=records.list_tasks)
+    monkeypatch.setattr(records, "list_tasks", pages)
+
+    assert CacheFileSystem(str(daemon.home.path)).isdir("folder")
+
+    assert pages.call_count == 1
