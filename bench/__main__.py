@@ -23,6 +23,7 @@ from bench.directories import measure_directories
 from bench.everyday import measure_everyday
 from bench.fleet import measure_fleet
 from bench.gil import measure_gil
+from bench.hits import measure_hits
 from bench.large_store import measure_large_store
 from bench.measure import MIB
 from bench.membership import measure_crash_detection
@@ -53,6 +54,7 @@ BENCHMARKS: dict[str, Callable[[BenchmarkParams], Report]] = {
     "sizes": measure_sizes,
     "readers": measure_readers,
     "stat": measure_latency,
+    "hits": measure_hits,
     "burst": measure_burst,
     "wan": measure_wan,
     "delta": measure_delta,
