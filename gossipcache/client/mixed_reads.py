@@ -111,7 +111,9 @@ class ParquetFooters:
         """Return the footer that a thread most likely relies on."""
         with self._lock:
             own = self._footers.get((path, thread))
-            return own if own and not own.is_used else self._footers.get((path, None))
+            if own is not None and not own.is_used:
+                return own
+            return self._footers.get((path, None))
 
 
 class FooterCheckingReader(io.BufferedReader):
@@ -138,8 +140,9 @@ class FooterCheckingReader(io.BufferedReader):
         self._found, self._version = found, file.version
         self._thread = threading.get_ident()  # Other threads may do the reading.
         self._may_reuse_footer, self._last_end = may_reuse_footer, 0
-        earlier = footers.find(path, self._thread)
-        self._footer = earlier if earlier and (may_reuse_footer or not earlier.is_used) else None
+        self._footer = footers.find(path, self._thread)
+        if self._footer is not None and self._footer.is_used and not may_reuse_footer:
+            self._footer = None
 
     def read(self, size: int | None = -1, /) -> bytes:
         start = self.tell()

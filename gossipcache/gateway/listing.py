@@ -160,7 +160,8 @@ class PathLister:
             tasks, cursor = await self._objects.list_page(prefix, cursor)
             for task in tasks:
                 merge.add_task(task)
-            while candidate := merge.pop(None if cursor is None else cursor[0]):
+            listed_until = None if cursor is None else cursor[0]
+            while candidate := merge.pop(listed_until):
                 entry = await self._advance(merge, candidate)
                 if entry is not None:
                     yield entry

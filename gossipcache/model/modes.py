@@ -43,7 +43,10 @@ def derive_inner_mask(directory_mask: int) -> int:
 
 
 def _select_classes(bits: int) -> int:
-    return sum(members for members in _CLASSES if members & bits) if bits else 0
+    """Return all the bits of each class that has one of `bits`."""
+    if not bits:  # As for most files of an import.
+        return 0
+    return sum(members for members in _CLASSES if members & bits)
 
 
 def get_mask(file: HasMask) -> int:

@@ -20,8 +20,11 @@ LOOKUP_TIMEOUT_S = 2.0
 def has_imported_files(catalog: Catalog, blob_id: BlobId) -> bool:
     """Return whether a blob shares a file with content that was imported here to stay."""
     blob = catalog.find_blob(blob_id)
-    segments = [item for item in blob.segments if item.is_file] if blob else []
-    sharers = {blob_id}.union(*(catalog.list_segment_holders(item.key) for item in segments))
+    sharers = {blob_id}
+    if blob is not None:
+        for segment in blob.segments:
+            if segment.is_file:
+                sharers.update(catalog.list_segment_holders(segment.key))
     references = (item for sharer in sharers for item in catalog.list_referrers(sharer))
     return any(item.is_imported and item.retention != "cache" for item in references)
 

@@ -102,8 +102,10 @@ class Rewriter:
             is_shared = self.catalog.is_shared(item)
             is_synced = is_shared or old.blob_id not in self.catalog.unsynced_blobs
             is_durable = is_synced and not self.files.is_detached(item.file_number)
-            is_allowed = (may_borrow or not item.is_borrowed) and (keeps_links or not item.is_file)
-            if is_durable and is_allowed and self.segments.can_keep(item, old, tree):
+            must_own = item.is_borrowed and not may_borrow
+            must_unlink = item.is_file and not keeps_links
+            must_move = must_own or must_unlink or not is_durable
+            if not must_move and self.segments.can_keep(item, old, tree):
                 segments.append(self.segments.stamp(item))
             else:
                 segments.append(replace(item, file_number=0, stamp=None, is_borrowed=False))
