@@ -26,7 +26,7 @@ def has_imported_files(catalog: Catalog, blob_id: BlobId) -> bool:
             if segment.is_file:
                 sharers.update(catalog.list_segment_holders(segment.key))
     references = (item for sharer in sharers for item in catalog.list_referrers(sharer))
-    return any(item.is_imported and item.retention != "cache" for item in references)
+    return any(item.is_lasting_import for item in references)
 
 
 async def find_copy_role(

@@ -255,12 +255,13 @@ class Committer:
         That includes the names of a copy that they have just `replaced`, and files that root has
         linked.
         """
+        must_stay = any(reference.is_lasting_import for reference in added)
         try:
             blob = self.catalog.get_blob(blob_id)
             if blob.is_borrowed and not self.catalog.may_borrow(replaced or blob, added):
                 self.rewriter.rewrite(blob, self.reader.load_tree(blob_id), may_borrow=False)
                 self.reader.open_complete(blob_id).close()
-            elif any(map(_must_stay, added)) and self.files.has_links_of_root(blob):
+            elif must_stay and self.files.has_links_of_root(blob):
                 self.rewriter.rewrite(blob, self.reader.load_tree(blob_id), keeps_links=False)
                 self.reader.open_complete(blob_id).close()
         except (NoSpace, EntryNotFound) as error:
@@ -325,10 +326,6 @@ class Committer:
         if stat is None or stat.size + segment_bytes != new.info.size:
             raise IntegrityError("the staged file was modified before it could be stored")
         return 0 if new.link else stat.allocated_bytes
-
-
-def _must_stay(reference: Reference) -> bool:
-    return reference.is_imported and reference.retention != "cache"
 
 
 def _verify_unshared(file: DiskFile, blob: Blob, new: NewBlob) -> None:

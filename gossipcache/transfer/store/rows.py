@@ -326,7 +326,12 @@ class Reference(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     @property
     def is_original(self) -> bool:
         """Whether this is the current version of an import, which stays until it is deleted."""
-        return self.is_imported and self.is_current and self.retention != "cache"
+        return self.is_lasting_import and self.is_current
+
+    @property
+    def is_lasting_import(self) -> bool:
+        """Whether this is any version of content that was imported here, and is not disposable."""
+        return self.is_imported and self.retention != "cache"
 
     def is_expired(self, now_s: float) -> bool:
         return self.expires_at is not None and self.expires_at <= now_s
