@@ -20,12 +20,13 @@ LOOKUP_TIMEOUT_S = 2.0
 def has_imported_files(catalog: Catalog, blob_id: BlobId) -> bool:
     """Return whether a blob shares a file with content that was imported here to stay."""
     blob = catalog.find_blob(blob_id)
-    sharers = {blob_id}
+    sharers = [blob_id]
     if blob is not None:
         for segment in blob.segments:
             if segment.is_file:
-                sharers.update(catalog.list_segment_holders(segment.key))
-    references = (item for sharer in sharers for item in catalog.list_referrers(sharer))
+                sharers.extend(catalog.list_segment_holders(segment.key))
+    distinct = dict.fromkeys(sharers)  # Unlike a set, this has a reproducible order.
+    references = (item for sharer in distinct for item in catalog.list_referrers(sharer))
     return any(item.is_lasting_import for item in references)
 
 
