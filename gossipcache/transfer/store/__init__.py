@@ -6,6 +6,8 @@ after a crash.
 What is stored:
 
     catalog          the rows, in a journal, and the lock for changing them
+    name_index       the rows by name
+    usage_tally      their space, by the reason for keeping them
     files            the content
     sidecars         its digests and manifests
     segments         the parts of it that blobs share

@@ -29,7 +29,9 @@ from gossipcache.model.ids import BlobId, TaskId
 from gossipcache.system.filesystem import Disk
 from gossipcache.system.journal import Journal
 from gossipcache.transfer.store.borrowed import BorrowedFiles
+from gossipcache.transfer.store.name_index import NameIndex
 from gossipcache.transfer.store.rows import Blob, Deletion, Reference, Segment
+from gossipcache.transfer.store.usage_tally import UsageTally
 
 # The first byte of a journal key.
 _BLOB, _TASK, _DELETION, _INITIALIZED = b"b", b"t", b"d", b"i"
@@ -63,6 +65,7 @@ class Catalog:
         linkable_blobs: The blobs that have segments or a link.
         exported_blobs: Those that hold the files of an output; see `LinkMeter`.
         borrowed: The files from `import --link`, and what they are charged.
+        usage: The space that is taken for each reason.
         superseded_tasks: The tasks with a reference that is pending or not current.
         cache_tasks: The tasks with a reference whose retention is "cache".
         indexed_tasks: The tasks with a reference whose retention is "indexed".
@@ -88,6 +91,7 @@ class Catalog:
         """The tasks with a TTL, grouped by `_get_expiry_bucket`."""
         self._referrers: dict[bytes, bytes | dict[bytes, None] | None] = {}
         """The tasks of each blob, as journal keys. Most have one, and a dict costs 200 bytes."""
+        self._names = NameIndex()
         self._unreferenced: dict[BlobId, None] = {}
         self._segment_holders: dict[bytes, dict[BlobId, None]] = {}
         self._blobs_per_segment_file: Counter[int] = Counter()
@@ -102,6 +106,7 @@ class Catalog:
         self.linkable_blobs: Final = self._linkable_blobs.keys()
         self.exported_blobs: Collection[BlobId] = ()
         self.borrowed: Final = BorrowedFiles()
+        self.usage: Final = UsageTally()
         self.superseded_tasks: Final = self._superseded_tasks.keys()
         self.cache_tasks: Final = self._cache_tasks.keys()
         self.indexed_tasks: Final = self._indexed_tasks.keys()
@@ -173,6 +178,10 @@ class Catalog:
         """Return the record version that a task's references reflect, or 0."""
         return max((item.version for item in self.get_references(task_id)), default=0)
 
+    def list_tasks_by_prefix(self, prefix: str) -> list[TaskId]:
+        """Return the tasks whose name starts with `prefix`; see `NameIndex`."""
+        return self._names.list_tasks(prefix)
+
     def list_task_ids(self) -> list[TaskId]:
         return list(map(TaskId, self._list_ids(_TASK)))
 
@@ -181,9 +190,10 @@ class Catalog:
         groups = map(self.get_references, self.list_task_ids())
         return (item for references in groups for item in references if item.is_current)
 
-    def list_unexpired(self, now_s: float) -> list[Reference]:
-        """Return each task's newest current reference, unless it has expired."""
-        newest = filter(None, map(self.find_current, self.list_task_ids()))
+    def list_unexpired(self, now_s: float, prefix: str = "") -> list[Reference]:
+        """Return the newest current reference of each task under `prefix`, unless it is expired."""
+        task_ids = self.list_tasks_by_prefix(prefix) if prefix else self.list_task_ids()
+        newest = filter(None, map(self.find_current, task_ids))
         return [item for item in newest if not item.is_expired(now_s)]
 
     @property
@@ -338,6 +348,8 @@ class WritableCatalog(Catalog):
         # Blobs come first, because the lookups of a task depend on them.
         for key, value in sorted(self._journal.items(), key=lambda item: item[0][0]):
             self._update_lookups(key, None, value)
+        # Sorting once is much faster than inserting each name.
+        self._names = NameIndex(self.get_references(key)[0] for key in self.list_task_ids())
 
     def close(self) -> None:
         try:
@@ -447,6 +459,8 @@ class WritableCatalog(Catalog):
         self._write_journal(changes, durability)
         for (key, value), old in zip(changes.items(), before, strict=True):
             self._update_lookups(key, old, value)
+            if key.startswith(_TASK):
+                self._names.replace(_decode_newest(old), _decode_newest(value))
 
     def _write_journal(self, changes: dict[bytes, bytes | None], durability: Durability) -> None:
         sync = durability != "lazy" or bool(self._deferred)
@@ -477,6 +491,8 @@ class WritableCatalog(Catalog):
             del self._referrers[key]
         self._replace_segments(blob_id, old.segments if old else (), new.segments if new else ())
         self.borrowed.track(blob_id, old, new)
+        self.usage.count_blob(old, -1)
+        self.usage.count_blob(new, 1)
         _set_member(self._incomplete_blobs, blob_id, new is not None and new.state != "complete")
         _set_member(self._unreadable_blobs, blob_id, bool(new and new.unreadable))
         _set_member(self._large_blobs, blob_id, new is not None and new.info.leaf_count > 1)
@@ -509,6 +525,9 @@ class WritableCatalog(Catalog):
     ) -> None:
         task_id = TaskId(key[1:])
         self.task_count += bool(references) - bool(old)
+        for sign, items in ((1, references), (-1, old)):
+            for item in items:
+                self.usage.count_reference(item, self.find_blob(item.blob_id), sign)
         had, has = ([item.blob_id for item in items] for items in (old, references))
         for blob_id in (*had, *has):
             if (blob_id in had) != (blob_id in has):
@@ -543,6 +562,10 @@ class WritableCatalog(Catalog):
         self._referrers[key] = referrers if len(referrers) > 1 else next(iter(referrers), None)
         is_garbage = not referrers and self._get_value(key) is not None
         _set_member(self._unreferenced, blob_id, is_garbage)
+
+
+def _decode_newest(row: bytes | None) -> Reference | None:
+    return _decode_references(row)[0] if row else None
 
 
 def _get_expiry_bucket(references: Iterable[Reference]) -> int | None:

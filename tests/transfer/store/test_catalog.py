@@ -44,6 +44,22 @@ def test_lookup_tables_follow_rows(sim: SimHarness) -> None:
     assert list_members() == []
 
 
+def test_names_and_totals_follow_rows(sim: SimHarness) -> None:
+    sim.import_bytes(OLD)
+    for _ in range(2):
+        catalog = sim.store.catalog
+        assert (
+            catalog.list_tasks_by_prefix("a c") == catalog.list_tasks_by_prefix("a cid") == [TASK]
+        )
+        assert catalog.list_tasks_by_prefix("a cids") == catalog.list_tasks_by_prefix("cid") == []
+        totals = catalog.usage.bytes_by_reason
+        assert sum(totals.values()) - totals["metadata"] == catalog.used_bytes
+        sim.reopen()
+    sim.delete()
+    assert sim.store.catalog.list_tasks_by_prefix("a") == []
+    assert not any(sim.store.catalog.usage.bytes_by_reason.values())
+
+
 def test_expiring_tasks_exclude_those_that_expire_much_later(sim: SimHarness) -> None:
     sim.import_bytes(OLD, expires_at=2000)
     catalog = sim.store.catalog

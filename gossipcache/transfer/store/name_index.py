@@ -1,0 +1,54 @@
+"""Find a store's tasks by the start of their names. The catalog is keyed by a hash of the name."""
+
+from __future__ import annotations
+
+import threading
+from bisect import bisect_left, insort
+from collections.abc import Iterable
+
+from gossipcache.model.ids import TASK_ID_BYTES, TaskId
+from gossipcache.transfer.store.rows import Reference
+
+_END = b"\xff"
+"""Sorts after every byte of UTF-8."""
+
+
+class NameIndex:
+    """A sorted list of tasks. All methods are thread-safe.
+
+    Mirrored content is listed under its upstream name, because that is the one that users see.
+    """
+
+    def __init__(self, references: Iterable[Reference] = ()) -> None:
+        """Create an index from one reference of each task."""
+        self._lock = threading.Lock()
+        self._keys = sorted(map(_build_key, references))
+
+    def replace(self, old: Reference | None, new: Reference | None) -> None:
+        """Follow a change of the reference that represents a task."""
+        old_key, new_key = (item and _build_key(item) for item in (old, new))
+        if old_key == new_key:
+            return
+        with self._lock:
+            if old_key:
+                del self._keys[bisect_left(self._keys, old_key)]
+            if new_key:
+                insort(self._keys, new_key)
+
+    def list_tasks(self, prefix: str) -> list[TaskId]:
+        """Return the tasks whose name starts with `prefix`."""
+        start = _encode(prefix)
+        with self._lock:
+            keys = self._keys[
+                bisect_left(self._keys, start) : bisect_left(self._keys, start + _END)
+            ]
+        return [TaskId(key[-TASK_ID_BYTES:]) for key in keys]
+
+
+def _build_key(reference: Reference) -> bytes:
+    """Return the name and the id in one object, which takes a third of the space of a tuple."""
+    return b"\0".join((_encode(reference.upstream or reference.cid), reference.task_id))
+
+
+def _encode(name: str) -> bytes:
+    return name.encode(errors="surrogatepass")
