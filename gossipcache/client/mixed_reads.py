@@ -11,8 +11,7 @@ from dataclasses import dataclass, field
 
 from cachetools import LRUCache
 
-from gossipcache.client.cache import READ_BUFFER_BYTES
-from gossipcache.client.file import EntryFile
+from gossipcache.client.file import READ_BUFFER_BYTES, EntryFile
 from gossipcache.errors import Conflict
 from gossipcache.model.results import ContentResult, StatResult
 

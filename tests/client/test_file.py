@@ -381,9 +381,15 @@ def content(daemon: EmbeddedDaemon) -> bytes:
 
 
 @pytest.fixture
-def streaming(daemon: EmbeddedDaemon, cache: Cache, content: bytes) -> Iterator[io.BufferedReader]:
+def shared(daemon: EmbeddedDaemon) -> Cache:
+    """Return a client of the shared socket, which cannot read the store by itself."""
+    return Cache(daemon.shared_home.path, start=False)
+
+
+@pytest.fixture
+def streaming(shared: Cache, content: bytes) -> Iterator[io.BufferedReader]:
     """Yield a file that is in the middle of a stream, at `STREAM_START` + 1 MiB."""
-    with cache.open("x") as file:
+    with shared.open("x") as file:
         for offset in range(0, STREAM_START + 2**20, 2**16):
             assert file.read(2**16) == content[offset : offset + 2**16]
         yield file
@@ -413,9 +419,9 @@ def test_reader_drops_stream_when_seeking(
 
 @pytest.mark.slow
 def test_reader_resumes_when_node_closes_paused_stream(
-    daemon: EmbeddedDaemon, cache: Cache, content: bytes, monkeypatch: pytest.MonkeyPatch
+    daemon: EmbeddedDaemon, shared: Cache, content: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with cache.open("x") as file:
+    with shared.open("x") as file:
         with monkeypatch.context() as patch:
             patch.setattr("gossipcache.httpd.connection.RESUMABLE_TIMEOUT_S", 0.2)
             parts = [file.read(2**16) for _ in range(0, STREAM_START + 2**20, 2**16)]
@@ -427,10 +433,10 @@ def test_reader_resumes_when_node_closes_paused_stream(
 
 @pytest.mark.slow
 def test_reader_raises_node_error_when_stream_fails(
-    daemon: EmbeddedDaemon, cache: Cache, content: bytes
+    daemon: EmbeddedDaemon, shared: Cache, content: bytes
 ) -> None:
     daemon.corrupt(content[-32:])
-    with cache.open("x") as file, pytest.raises(IntegrityError):
+    with shared.open("x") as file, pytest.raises(IntegrityError):
         read_rest(file)
 
 

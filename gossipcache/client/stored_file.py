@@ -1,0 +1,85 @@
+"""Read a cached file straight from the node's store, and verify it in this process.
+
+A store file is open only during a read. A descriptor that an idle reader kept would hold on to the
+space of a deleted or evicted entry, where the node could neither count nor free it. Opening by path
+also gives nobody access that the store's permissions do not.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from contextlib import closing
+from itertools import accumulate
+from pathlib import PurePath
+
+from gossipcache.model.results import StoredLocation
+from gossipcache.system.disk import OsDisk
+from gossipcache.transfer.merkle import DigestTree, hash_leaves
+from gossipcache.transfer.store.integrity import make_corruption_error
+
+BLOCK_BYTES = 16 * 1024
+MAX_DIVIDED_LEAVES = 8192
+"""The digests of their blocks take 16 MiB, for leaves of 1 MiB."""
+
+_block_digests: dict[bytes, DigestTree] = {}
+"""By the digest of a verified leaf, so they hold for every file that has that leaf."""
+
+
+class StoredFile:
+    """One version of a file. Reads raise `IntegrityError` or `OSError` once the store lacks it.
+
+    The first random read in a leaf verifies all of it, and notes the digest of each of its blocks.
+    Later ones read and verify only the blocks that they need.
+    """
+
+    def __init__(self, location: StoredLocation) -> None:
+        self._location = location
+        self._leaves = DigestTree(location.digests)
+        self._paths = [PurePath(extent.path) for extent in location.extents]
+        self._starts = list(accumulate((extent.size for extent in location.extents), initial=0))
+        self._disk = OsDisk()
+
+    def read_leaf(self, offset: int) -> memoryview:
+        """Return the bytes from `offset` to the end of its leaf, or to the end of the file."""
+        leaf, start = divmod(self._location.offset + offset, self._location.leaf_size)
+        return self._verify_leaf(leaf)[start:][: self._location.size - offset]
+
+    def read_blocks(self, offset: int, count: int) -> memoryview:
+        """Like `read_leaf`, but return at most `count` bytes, and hash less the next time."""
+        leaf_size = self._location.leaf_size
+        leaf, start = divmod(self._location.offset + offset, leaf_size)
+        stop = min(start + min(count, self._location.size - offset), leaf_size)
+        digest = self._leaves.get_leaf_digest(leaf)
+        blocks = _block_digests.get(digest)
+        if blocks is None:
+            data = self._verify_leaf(leaf)
+            if len(_block_digests) >= MAX_DIVIDED_LEAVES:
+                _block_digests.clear()  # Unlike an LRU cache, this needs no lock.
+            _block_digests[digest] = hash_leaves(data, BLOCK_BYTES)
+            return data[start:stop]
+        first, last = start - start % BLOCK_BYTES, min(stop + -stop % BLOCK_BYTES, leaf_size)
+        data = self._read(leaf * leaf_size + first, leaf * leaf_size + last)
+        if not blocks.has_leaves(first, data, BLOCK_BYTES):
+            raise make_corruption_error(f"the data at offset {offset}")
+        return data[start - first : stop - first]
+
+    def _verify_leaf(self, leaf: int) -> memoryview:
+        leaf_size = self._location.leaf_size
+        data = self._read(leaf * leaf_size, (leaf + 1) * leaf_size)
+        if not self._leaves.has_leaves(leaf * leaf_size, data, leaf_size):
+            raise make_corruption_error(f"leaf {leaf}")
+        return data
+
+    def _read(self, start: int, stop: int) -> memoryview:
+        """Return a range of the extents, unverified but complete. The last leaf may be short."""
+        stop, parts = min(stop, self._starts[-1]), []
+        while start < stop:
+            index = bisect_right(self._starts, start) - 1
+            count = min(stop, self._starts[index + 1]) - start
+            offset = self._location.extents[index].offset + start - self._starts[index]
+            with closing(self._disk.open(self._paths[index], "read")) as file:
+                parts.append(file.read_at(offset, count))
+            if len(parts[-1]) < count:
+                raise make_corruption_error("the end of the file")
+            start += count
+        return memoryview(b"".join(parts))
