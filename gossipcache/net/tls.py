@@ -24,6 +24,7 @@ from gossipcache.model.ids import Address, NodeId
 from gossipcache.net.aead_stream import AeadStream
 from gossipcache.net.datagram_crypto import DatagramCipher
 from gossipcache.net.interface import SecureSession, Side
+from gossipcache.net.tls_stream import TlsStream
 from gossipcache.net.websocket import WebSocketStream
 from gossipcache.protocol.messages.rpc import ConnectionPurpose
 from gossipcache.protocol.signing import Identity
@@ -89,24 +90,22 @@ class TlsSecurity(DatagramCipher):
         contexts = await self._ensure_ssl_contexts()
         by_purpose = {"pieces": contexts.pieces, "upload": contexts.upload}
         context = by_purpose.get(purpose, contexts.client)
-        ssl_stream = trio.SSLStream(raw, context, server_side=False, https_compatible=True)
+        tls = TlsStream(raw, context, is_server=False)
         try:
-            await ssl_stream.do_handshake()
+            await tls.do_handshake()
         except trio.BrokenResourceError as error:
             raise _translate_handshake_error(error, raw.remote) from error
-        return await self._finish_handshake(ssl_stream, raw, "dialler")
+        return await self._finish_handshake(tls, raw, "dialler")
 
     async def accept(self, raw: ByteStream) -> SecureSession:
         contexts = await self._ensure_ssl_contexts()
-        ssl_stream = trio.SSLStream(raw, contexts.server, server_side=True, https_compatible=True)
-        await ssl_stream.do_handshake()
-        return await self._finish_handshake(ssl_stream, raw, "acceptor")
+        tls = TlsStream(raw, contexts.server, is_server=True)
+        await tls.do_handshake()
+        return await self._finish_handshake(tls, raw, "acceptor")
 
-    async def _finish_handshake(
-        self, ssl_stream: trio.SSLStream[ByteStream], raw: ByteStream, side: Side
-    ) -> SecureSession:
-        purpose = _PURPOSE_BY_ALPN.get(ssl_stream.selected_alpn_protocol())
-        certificate = ssl_stream.getpeercert(binary_form=True)
+    async def _finish_handshake(self, tls: TlsStream, raw: ByteStream, side: Side) -> SecureSession:
+        purpose = _PURPOSE_BY_ALPN.get(tls.ssl_object.selected_alpn_protocol())
+        certificate = tls.ssl_object.getpeercert(binary_form=True)
         if purpose is None:
             if certificate is not None:
                 _, claims = parse_node_certificate(certificate)
@@ -116,12 +115,12 @@ class TlsSecurity(DatagramCipher):
                 "upgrade the older of the two nodes",
             )
         if purpose == "join":
-            return SecureSession(TlsStream(ssl_stream, raw), purpose, b"", None)
+            return SecureSession(tls, purpose, b"", None)
         key, admitted = parse_node_certificate(certificate)
         self._incompatible_at.pop(admitted.node_id, None)
-        stream: ByteStream = TlsStream(ssl_stream, raw)
+        stream: ByteStream = tls
         if purpose in ("pieces", "upload"):
-            stream = await self._switch_to_aead(ssl_stream, raw, side)
+            stream = await self._switch_to_aead(tls, raw, side)
         return SecureSession(stream, purpose, key, admitted)
 
     async def _ensure_ssl_contexts(self) -> _SslContexts:
@@ -163,28 +162,26 @@ class TlsSecurity(DatagramCipher):
         contexts.pieces.set_alpn_protocols(piece_protocols)
         contexts.upload.set_alpn_protocols(upload_protocols)
 
-    async def _switch_to_aead(
-        self, ssl_stream: trio.SSLStream[ByteStream], raw: ByteStream, side: Side
-    ) -> ByteStream:
+    async def _switch_to_aead(self, tls: TlsStream, raw: ByteStream, side: Side) -> ByteStream:
         """Exchange key material inside TLS, shut TLS down, and return the stream for pieces.
 
         The result is an `AeadStream`, or the raw stream if ALPN negotiated cleartext.
         """
         local_random = self._entropy(_KEY_MATERIAL_BYTES)
-        await ssl_stream.send_all(local_random)
+        await tls.send_all(local_random)
         # One read is enough, because the value arrives in a single TLS record.
-        remote_random = await ssl_stream.receive_some(_KEY_MATERIAL_BYTES)
+        remote_random = await tls.receive_some(_KEY_MATERIAL_BYTES)
         if len(remote_random) < _KEY_MATERIAL_BYTES:
             raise trio.BrokenResourceError("connection closed during key exchange")
         # The acceptor sends close_notify first because it also sends the next message. It then
         # waits for ours, so that message cannot end up in our TLS read buffer.
-        if side == "dialler" and await ssl_stream.receive_some(1):
+        if side == "dialler" and await tls.receive_some(1):
             raise trio.BrokenResourceError("peer sent data instead of shutting down TLS")
-        await ssl_stream.unwrap()
+        await tls.unwrap()
         key_material = (
             local_random + remote_random if side == "dialler" else remote_random + local_random
         )
-        if ssl_stream.selected_alpn_protocol() in (_ALPN_CLEAR_PIECES, _ALPN_CLEAR_UPLOAD):
+        if tls.ssl_object.selected_alpn_protocol() in (_ALPN_CLEAR_PIECES, _ALPN_CLEAR_UPLOAD):
             return raw
         secret = hmac.digest(_HKDF_SALT, key_material, "sha256")
         dialler_secret, acceptor_secret = (
@@ -197,38 +194,6 @@ class TlsSecurity(DatagramCipher):
         )
         assert isinstance(raw, TcpStream)  # simulated networks have no TLS
         return AeadStream(raw, *keys)
-
-
-class TlsStream(ByteStream):
-    """A `ByteStream` adapter for `trio.SSLStream`, used for RPC connections."""
-
-    def __init__(self, ssl_stream: trio.SSLStream[ByteStream], raw: ByteStream) -> None:
-        self.local: Address = raw.local
-        self.remote: Address = raw.remote
-        self.progress = raw.progress
-        self._ssl_stream, self._raw = ssl_stream, raw
-
-    def __del__(self) -> None:
-        # `SSLStream` contains a reference cycle, so OpenSSL's buffers would stay allocated until
-        # the next full garbage collection, which a node rarely runs.
-        vars(self._ssl_stream).clear()
-
-    async def send_all(self, data: bytes | bytearray | memoryview) -> None:
-        await self._ssl_stream.send_all(data)
-
-    async def wait_send_all_might_not_block(self) -> None:
-        await self._ssl_stream.wait_send_all_might_not_block()
-
-    async def receive_some(self, max_bytes: int | None = None) -> bytes | bytearray:
-        return await self._ssl_stream.receive_some(max_bytes)
-
-    async def send_eof(self) -> None:
-        # Only called after the last frame. Skip close_notify, as in `aclose`.
-        await self._raw.send_eof()
-
-    async def aclose(self) -> None:
-        # Skip close_notify, which could block on the peer. The WebSocket close frame replaces it.
-        await self._raw.aclose()
 
 
 @contextmanager

@@ -74,7 +74,8 @@ class ByteStream(trio.abc.HalfCloseableStream):
     def send_nowait(self, data: bytes | bytearray) -> int:
         """Send as much of `data` as possible without blocking, and return the byte count.
 
-        No other task may be sending. Raises the same exceptions as `send_all`.
+        No other task may be sending, and the next send must begin with the rest of `data`. Raises
+        the same exceptions as `send_all`.
         """
         return 0
 
