@@ -169,6 +169,11 @@ class NodeConnection:
             raise ProtocolError("received an empty message")
         return message
 
+    async def deliver_messages(self, handle: Callable[[bytes], None]) -> None:
+        """Pass each message to `handle`, and finally raise the error of that or of `receive`."""
+        await self.stream.deliver_messages(handle)
+        raise self._make_close_error()
+
     async def ping(self) -> None:
         """Send a ping and wait for the pong, raising `NodeUnreachable` on failure."""
         self._ping_count += 1

@@ -115,6 +115,10 @@ class FrameScanner:
         if not self._close_received:
             self._buffer += data
 
+    @property
+    def has_buffered_data(self) -> bool:
+        return bool(self._buffer)
+
     def next_event(self, now: float) -> PassthroughData | MessageReceived | PieceStarted | None:
         """Return the next event, or None if more data is needed. Raises `FrameError`."""
         if self._in_handshake:

@@ -67,6 +67,8 @@ MAX_OUTBOUND_CALLS = 4096
 """Requests that may be awaiting a response on one connection."""
 
 _ENVELOPE_TYPES: Any = RpcEnvelope
+_FLUSH = b""
+"""In the outbox, this stands for the rest of a message that the connection has buffered."""
 
 _log = logging.getLogger(__name__)
 
@@ -141,6 +143,8 @@ class RpcConnection:
         self._failure: GossipcacheError | None = None
         self._peer_label = f"{self.peer.node_id.hex()} at {self.peer.remote}"
         self._outbox, self._outgoing = trio.open_memory_channel[bytes](OUTBOX_SIZE)
+        self._is_writer_idle = True
+        """Whether all that was queued has been written, so that a direct send overtakes nothing."""
 
     @property
     def is_open(self) -> bool:
@@ -205,7 +209,7 @@ class RpcConnection:
         if is_timed:
             self._sent_at[call_id] = trio.current_time()
         try:
-            await self._enqueue_outgoing(data)
+            await self._send(data, is_only_call=len(self._outbound_calls) == 1)
             return convert(await response.wait(), response_type)
         finally:
             if self._outbound_calls.pop(call_id, None):
@@ -215,7 +219,7 @@ class RpcConnection:
         """Send a one-way message. Raises `NodeUnreachable`."""
         self._prepare_send()
         notification = RpcNotification(body=to_validated_builtins(message))
-        await self._enqueue_outgoing(_encode_envelope(notification))
+        await self._send(_encode_envelope(notification), is_only_call=False)
 
     def _prepare_send(self) -> None:
         if not self.is_open:
@@ -225,8 +229,16 @@ class RpcConnection:
             self._keepalive_timer.deadline, trio.current_time() + KEEPALIVE_INTERVAL_S
         )
 
-    async def _enqueue_outgoing(self, data: bytes) -> None:
+    async def _send(self, data: bytes, *, is_only_call: bool) -> None:
+        """Write the message of a lone call at once. Queue others, so that they share a write."""
         self._last_used_at = trio.current_time()
+        if not (is_only_call and self._is_writer_idle and self.is_open):
+            await self._enqueue_outgoing(data)
+        elif not self.connection.send_nowait(data):
+            await self._enqueue_outgoing(_FLUSH)
+
+    async def _enqueue_outgoing(self, data: bytes) -> None:
+        self._is_writer_idle = False
         try:
             try:
                 self._outbox.send_nowait(data)
@@ -236,15 +248,17 @@ class RpcConnection:
             raise NodeUnreachable(f"connection to {self._peer_label} is closed") from error
 
     async def _write_loop(self) -> None:
-        # All writes happen in this task, so that cancelling a caller cannot truncate a frame.
+        # Only this task waits in a write, so that cancelling a caller cannot truncate a frame.
         with self._outgoing:
             async for data in self._outgoing:
                 await trio.lowlevel.checkpoint()  # let other tasks add to this batch
+                batch = data, *self._dequeue_batch(len(data))
                 try:
-                    await self.connection.send(data, *self._dequeue_batch(len(data)))
+                    await self.connection.send(*(item for item in batch if item != _FLUSH))
                 except NodeUnreachable:
                     break  # the read loop reports the cause
-                if self._closing and not self._outgoing.statistics().current_buffer_used:
+                self._is_writer_idle = not self._outgoing.statistics().current_buffer_used
+                if self._closing and self._is_writer_idle:
                     return
         await trio.sleep_forever()
 
@@ -260,14 +274,13 @@ class RpcConnection:
         return batch
 
     async def _read_loop(self) -> None:
-        while True:
-            try:
-                message = await self.connection.receive()
-            except trio.EndOfChannel:
-                return
-            self._last_used_at = self._last_received_at = trio.current_time()
-            self._awaiting_traffic = False
-            self._dispatch(decode_noncanonical(message, _ENVELOPE_TYPES))
+        with suppress(trio.EndOfChannel):
+            await self.connection.deliver_messages(self._on_message)
+
+    def _on_message(self, message: bytes) -> None:
+        self._last_used_at = self._last_received_at = trio.current_time()
+        self._awaiting_traffic = False
+        self._dispatch(decode_noncanonical(message, _ENVELOPE_TYPES))
 
     def _dispatch(self, envelope: RpcEnvelope) -> None:
         """Process an incoming message. A `ProtocolError` closes the connection."""
@@ -328,6 +341,7 @@ class RpcConnection:
 
         The read loop must never block on a slow peer.
         """
+        self._is_writer_idle = False
         try:
             self._outbox.send_nowait(data)
         except (trio.WouldBlock, trio.BrokenResourceError, trio.ClosedResourceError):
@@ -335,10 +349,12 @@ class RpcConnection:
 
     async def _serve_request(self, call_id: int, message: Message) -> None:
         try:
+            # The socket is still read for a moment after a cancellation, such as for a revocation.
+            await trio.lowlevel.checkpoint_if_cancelled()
             with self._inbound_calls[call_id] as scope, suppress(NodeUnreachable):
                 data = await self._build_response(call_id, message)
                 if not scope.cancel_called:
-                    await self._enqueue_outgoing(data)
+                    await self._send(data, is_only_call=len(self._inbound_calls) == 1)
         finally:
             del self._inbound_calls[call_id]
 
@@ -355,6 +371,7 @@ class RpcConnection:
 
     async def _serve_notification(self, message: Message) -> None:
         try:
+            await trio.lowlevel.checkpoint_if_cancelled()  # As in `_serve_request`.
             await self._run_handler(message)
         except GossipcacheError as error:
             _log.debug("rejected notification from %s: %s", self.peer.node_id.hex(), error)

@@ -9,7 +9,8 @@ bypasses the event loop: a blocking thread sends it from its file, and another p
 from __future__ import annotations
 
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from itertools import zip_longest
 from typing import Any, cast
 
@@ -89,6 +90,9 @@ class WebSocketStream(trio.abc.Stream):
             allow_pieces=allow_pieces, expect_masked=not is_client, limits=limits or FrameLimits()
         )
         self._incoming, self._messages = trio.open_memory_channel[bytes](MESSAGE_QUEUE_SIZE)
+        self._handle_message: Callable[[bytes], None] | None = None
+        """The function that takes the place of the queue during `deliver_messages`."""
+        self._handler_error: ProtocolError | None = None
         self._send_lock = _SendLock(self)
         self._send_buffer = bytearray()
         """Frames buffered by `send_nowait`, which the next send writes first."""
@@ -161,6 +165,22 @@ class WebSocketStream(trio.abc.Stream):
     async def receive_message(self) -> bytes:
         """Return the next message, or raise `trio.EndOfChannel` if the connection is closed."""
         return await self._messages.receive()
+
+    async def deliver_messages(self, handle: Callable[[bytes], None]) -> None:
+        """Pass each message to `handle`, until that raises `ProtocolError` or the connection ends.
+
+        `handle` runs in the task that reads the socket, which saves a task switch per message.
+        """
+        while self._messages.statistics().current_buffer_used:
+            handle(self._messages.receive_nowait())
+        self._handle_message = handle
+        try:
+            with suppress(trio.EndOfChannel):
+                await self._messages.receive()  # Nothing more is queued, so this awaits the end.
+        finally:
+            self._handle_message = None
+        if self._handler_error is not None:
+            raise self._handler_error
 
     async def send_messages(self, messages: Sequence[bytes], masks: Sequence[bytes]) -> None:
         """Send any buffered frames, followed by `messages`, in a single write.
@@ -314,7 +334,7 @@ class WebSocketStream(trio.abc.Stream):
         while True:
             event = self._scanner.next_event(trio.current_time())
             if isinstance(event, MessageReceived):
-                await self._enqueue_message(event.data)
+                await self._deliver_message(event.data)
                 continue
             if isinstance(event, PassthroughData):
                 await self._apply_rate_limit(len(event.data))
@@ -343,8 +363,22 @@ class WebSocketStream(trio.abc.Stream):
         self._received_bytes += len(data)
         return data
 
-    async def _enqueue_message(self, message: bytes) -> None:
+    async def _deliver_message(self, message: bytes) -> None:
         await self._apply_rate_limit(len(message))
+        if self._handle_message is None:
+            await self._enqueue_message(message)
+            return
+        try:
+            self._handle_message(message)
+        except ProtocolError as error:
+            self._handler_error = error
+            self._incoming.close()
+            await trio.sleep_forever()  # The caller of `deliver_messages` closes the connection.
+        if self._scanner.has_buffered_data:
+            # A burst must not starve other tasks, such as those that serve its first requests.
+            await trio.lowlevel.checkpoint()
+
+    async def _enqueue_message(self, message: bytes) -> None:
         try:
             self._incoming.send_nowait(message)
         except trio.WouldBlock:

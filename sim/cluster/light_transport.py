@@ -7,7 +7,8 @@ piece channels. Each message travels as one segment of a simulated stream.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -154,6 +155,12 @@ class MessageStream(WebSocketStream):
                 break
         self.ended.set()
         raise trio.EndOfChannel
+
+    async def deliver_messages(self, handle: Callable[[bytes], None]) -> None:
+        """Pass each message to `handle`, until that raises or the connection ends."""
+        with suppress(trio.EndOfChannel):
+            while True:
+                handle(await self.receive_message())
 
     async def _receive_fragment(self, part: PieceFragment) -> None:
         ARRIVED_PIECE_BYTES[self._metrics] = ARRIVED_PIECE_BYTES.get(self._metrics, 0) + len(part)

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
 import cbor2
 import pytest
 import trio
+import trio.testing
 from trio_websocket import ConnectionClosed, WebSocketConnection
 
 from gossipcache.errors import Busy, ProtocolError, TimedOut
 from gossipcache.net import rpc
 from gossipcache.net.interface import Peer
+from gossipcache.net.websocket import encode_frame
 from gossipcache.protocol.codec import MAX_MESSAGE_BYTES, encode
 from gossipcache.protocol.messages.rpc import RpcCancel, RpcNotification, RpcRequest
+from gossipcache.system.env import ByteStream
+from gossipcache.system.tcp_stream import TcpStream
 from tests.net.harness import EchoRequest, EchoResponse, make_node, run_nodes
 from tests.net.test_hostile import open_member_websocket
 
@@ -44,6 +48,70 @@ async def test_cancelled_call_gets_no_response() -> None:
             await socket.send_message(encode_request(call_id))
             assert (await receive_response(socket))["id"] == call_id
             may_finish.set()
+
+
+class StepCounter(trio.abc.Instrument):
+    count = 0
+
+    def before_task_step(self, task: trio.lowlevel.Task) -> None:
+        self.count += 1
+
+
+async def test_lone_request_takes_four_task_switches() -> None:
+    """One node runs its reader and the handler, and the other its reader and the caller."""
+    one, two, counter = make_node(1), make_node(2), StepCounter()
+    async with run_nodes(one, two):
+        await one.echo(two)
+        await trio.testing.wait_all_tasks_blocked()
+        trio.lowlevel.add_instrument(counter)
+        for _ in range(10):
+            await one.echo(two)
+        trio.lowlevel.remove_instrument(counter)
+    assert counter.count <= 4 * 10
+
+
+async def test_burst_of_quick_requests_is_served_when_it_exceeds_the_limit() -> None:
+    node, count = make_node(1), 2 * rpc.MAX_INBOUND_CALLS
+    async with run_nodes(node), open_member_websocket(node) as socket:
+        frames = (encode_frame(encode_request(at + 1), bytes(4)) for at in range(count))
+        await socket._stream.send_all(b"".join(frames))
+        with trio.fail_after(10):
+            responses = [await receive_response(socket) for _ in range(count)]
+    assert all("body" in response for response in responses)
+
+
+async def test_messages_arrive_in_order_when_the_socket_takes_only_part_of_each(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    send_nowait = TcpStream.send_nowait
+    monkeypatch.setattr(TcpStream, "send_nowait", lambda self, data: send_nowait(self, data[:50]))
+    one, two = make_node(1), make_node(2)
+    async with run_nodes(one, two):
+        assert await one.echo(two, "a" * 40_000) == "A" * 40_000
+        with trio.CancelScope() as scope:
+            scope.cancel()
+            await one.echo(two, "b" * 40_000)
+        await one.pool.notify(two.node_id, EchoRequest(text="c"))
+        assert await one.echo(two, "d") == "D"
+    assert [text[0] for text in two.received] == list("abcd")
+
+
+@pytest.mark.parametrize("is_request", [False, True])
+async def test_no_handler_runs_after_the_connection_is_dropped(is_request: bool) -> None:
+    for _ in range(10):  # Trio runs the tasks in a random order.
+        node = make_node(1)
+        async with run_nodes(node), open_member_websocket(node) as socket:
+            await socket.send_message(encode_request(1, "early"))
+            await receive_response(socket)
+            late = RpcNotification(body={"t": "test_ask", "text": "late"})
+            frame = encode_frame(
+                encode_request(2, "late") if is_request else encode(late), bytes(4)
+            )
+            node.pool.on_promoted()
+            cast(ByteStream, socket._stream).send_nowait(frame)
+            with pytest.raises(ConnectionClosed), trio.fail_after(5):
+                await socket.get_message()
+        assert node.received == ["early"]
 
 
 async def test_duplicate_call_id_closes_connection() -> None:
