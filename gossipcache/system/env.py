@@ -202,6 +202,8 @@ class Env:
     """The maximum number of connections to other nodes."""
     cpu_count: int = 2
     """The number of usable CPUs, with which the concurrency of transfers scales."""
+    boot_time: Callable[[], float] = trio.current_time
+    """Return monotonic time that also runs while the machine is suspended."""
 
     async def run_cleanup(self, work: Callable[[], object]) -> None:
         """Run `work` in a worker, even if the calling task has been cancelled."""

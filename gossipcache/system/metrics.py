@@ -200,6 +200,17 @@ class Metrics(Collector):
         self.record_journal_failures = counter(
             "record_journal_failures", "Failed writes to the record journal."
         )
+        self.leased_lookups = counter(
+            "leased_lookups", "Names and paths that a read lease resolved without the network."
+        )
+        read_lease_recalls = counter(
+            "read_lease_recalls",
+            "Read leases that this scheduler ended before a write. The holder confirmed that"
+            " (returned), or the write waited until the lease expired (waited_out).",
+            ["result"],
+        )
+        self.read_leases_returned = read_lease_recalls.labels("returned")
+        self.read_leases_waited_out = read_lease_recalls.labels("waited_out")
 
         # Transfers
         self.downloads = gauge("downloads", "Downloads in progress.")

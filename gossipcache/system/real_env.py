@@ -128,6 +128,7 @@ def create_real_env() -> Env:
         # Leave half of the file descriptors for the store.
         max_connections=min(MAX_CONNECTIONS, _get_open_file_limit() // 2),
         cpu_count=_count_cpus(),
+        boot_time=lambda: time.clock_gettime(time.CLOCK_BOOTTIME),
     )
 
 

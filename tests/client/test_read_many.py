@@ -139,19 +139,19 @@ def test_hits_in_a_directory_cost_one_lookup_and_one_thread_switch(
 
         monkeypatch.setattr(target, method, record)
 
-    count(services.resolver, "resolve_many")
+    count(services.resolver, "_read_names")
     count(services.readers.env.workers, "run")
     count(services.inspector, "stat")
 
     assert cache.read("set/98") == files["98"]
-    assert calls == ["resolve_many", "run"]
+    assert calls == ["_read_names", "run"]
     calls.clear()
     assert CacheFileSystem(str(daemon.home.path)).cat_file("set/99") == files["99"]
-    assert calls[0] == "resolve_many"
+    assert calls[0] == "_read_names"
     calls.clear()
     assert cache.read_many(f"set/{path}" for path in files) == tuple(files.values())
     # The second finds the chosen version in the store, and asks no scheduler.
-    assert calls == ["resolve_many", "resolve_many", "run"]
+    assert calls == ["_read_names", "_read_names", "run"]
 
 
 def test_fsspec_does_not_wait_for_dead_holder(tmp_path: Path) -> None:

@@ -119,6 +119,8 @@ class AcceptorState(CompactRecord, frozen=True):
     """Whether our records date from before we were removed from the ring."""
     is_survivor: bool = False
     """Whether we were running when the other member of a ring of two went offline."""
+    may_have_leases: bool = False
+    """Whether another node may have a read lease from us, which outlives this process."""
 
 
 @dataclass
@@ -211,6 +213,10 @@ class Acceptor:
     def set_survivor(self, is_survivor: bool) -> None:
         if is_survivor != self.state.is_survivor:
             self._update_state(is_survivor=is_survivor)
+
+    def set_may_have_leases(self, may_have_leases: bool) -> None:
+        if may_have_leases != self.state.may_have_leases:
+            self._update_state(may_have_leases=may_have_leases)
 
     # Persistence
 

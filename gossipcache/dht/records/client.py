@@ -309,7 +309,7 @@ class RecordClient:
             is_confirmed=response.is_time_confirmed,
         )
         reads: dict[TaskId, ReachableRead] = {
-            task_id: Confirmed(decode_record_in_epoch(value, response.epoch))
+            task_id: Confirmed(decode_record_in_epoch(value, response.epoch), response.voters)
             for task_id, value in zip(batch, response.values, strict=False)
             if value is not None
         }

@@ -11,7 +11,14 @@ from collections.abc import Callable, Sequence
 
 from gossipcache.dht.records.acceptor import Acceptor, get_replicas
 from gossipcache.dht.records.task_record import TaskRecord, decode_record
-from gossipcache.model.ids import NODE_ID_BYTES, BlobId, NodeId, TaskId, derive_task_id
+from gossipcache.model.ids import (
+    NODE_ID_BYTES,
+    BlobId,
+    NodeId,
+    TaskId,
+    derive_task_id,
+    list_parent_names,
+)
 from gossipcache.protocol.codec import MAX_RESPONSE_ROWS_BYTES
 from gossipcache.protocol.manifest import Manifest
 from gossipcache.protocol.messages.records import (
@@ -53,11 +60,17 @@ class NameTable:
         self._ends_at: dict[TaskId, float] = {}
         """When each task was deleted or expires. Purged tasks are removed lazily."""
         self._index_members: set[TaskId] = set()
+        self._folders: set[str] = set()
+        """The parents of all names that we have had a record of since we started."""
 
     @property
     def has_index_members(self) -> bool:
         """Whether any task has the retention "indexed"."""
         return any(key in self._acceptor.registers for key in self._index_members)
+
+    def is_vacant(self, folder: str) -> bool:
+        """Return whether no record, even of a deletion, has a name below `folder`."""
+        return folder not in self._folders and not self._acceptor.unprocessed_keys
 
     def list_ended(self, before_s: float) -> list[TaskId]:
         """Return the tasks that were deleted or expired before the Unix time `before_s`."""
@@ -86,6 +99,7 @@ class NameTable:
     def _add_record(self, key: TaskId, record: TaskRecord) -> None:
         self._ends_at.pop(key, None)
         self._index_members.discard(key)
+        self._folders.update(list_parent_names(record.last_manifest.manifest.cid))
         if record.manifest is None:
             self._ends_at[key] = record.version / 1000
             return

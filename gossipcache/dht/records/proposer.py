@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from gossipcache.dht.records.acceptor import (
     Acceptor,
@@ -38,6 +38,16 @@ BASE_BACKOFF_S = 0.05
 
 ResponsesByNode = dict[NodeId, Message]
 RegisterResults = dict[TaskId, Register | GossipcacheError]
+_Votes = dict[NodeId, Register]
+"""The register with which each replica has answered for one record."""
+
+
+class QuorumRead(NamedTuple):
+    """The outcome of reading records."""
+
+    registers: RegisterResults
+    voters: tuple[NodeId, ...]
+    """The replicas whose answers were counted, or none if a record had to be written back."""
 
 
 class PaxosTransport(Protocol):
@@ -94,7 +104,7 @@ class Proposer:
         """Randomized on every start, so that ballots stay unique when the counter resets."""
         self._counter = 0
 
-    async def read(self, keys: Iterable[TaskId]) -> RegisterResults:
+    async def read(self, keys: Iterable[TaskId]) -> QuorumRead:
         """Read records from a quorum, omitting those for which too few replicas responded.
 
         If the replicas disagree, the newest value is committed before it is returned.
@@ -102,12 +112,16 @@ class Proposer:
         ring = self.acceptor.ring
         responses = await self._read_replicas(keys)
         committed = {
-            key: _find_committed(ring, key, registers) for key, registers in responses.items()
+            key: _find_committed(ring, key, votes.values()) for key, votes in responses.items()
         }
         found: RegisterResults = {
             key: register for key, register in committed.items() if register is not None
         }
-        return found | await self.write({key: None for key in committed if key not in found})
+        undecided = {key: None for key in committed if key not in found}
+        if undecided:
+            return QuorumRead(found | await self.write(undecided), voters=())
+        voters = {node: None for votes in responses.values() for node in votes}
+        return QuorumRead(found, tuple(voters))
 
     async def write(self, changes: ChangeBatch) -> RegisterResults:
         """Apply `changes` with retries, and return each record's new register or error.
@@ -133,7 +147,9 @@ class Proposer:
         """
         found = await self._read_replicas(keys, require_all=True)
         diverged = {
-            key: None for key, rows in found.items() if len({row.accepted for row in rows}) > 1
+            key: None
+            for key, votes in found.items()
+            if len({register.accepted for register in votes.values()}) > 1
         }
         written = await self.run_write_round(diverged, require_all=True)
         return {key for key in found if key not in diverged or key in written}
@@ -170,9 +186,9 @@ class Proposer:
         )
         results: RegisterResults = {}
         proposals: dict[TaskId, Proposal] = {}
-        for key, registers in promised.items():
-            committed = _find_committed(ring, key, registers)
-            register = committed or pick_newest_register(registers)
+        for key, votes in promised.items():
+            committed = _find_committed(ring, key, votes.values())
+            register = committed or pick_newest_register(votes.values())
             change, changed = changes[key], None
             try:
                 changed = change.apply(register) if change is not None else None
@@ -202,7 +218,7 @@ class Proposer:
 
     async def _read_replicas(
         self, keys: Iterable[TaskId], *, require_all: bool = False
-    ) -> dict[TaskId, list[Register]]:
+    ) -> dict[TaskId, _Votes]:
         ring = self.acceptor.ring
         return await self._run_phase(
             ring,
@@ -218,7 +234,7 @@ class Proposer:
         build_request: Callable[[list[TaskId]], Message],
         *,
         require_all: bool = False,
-    ) -> dict[TaskId, list[Register]]:
+    ) -> dict[TaskId, _Votes]:
         """Run one Paxos phase, sending a single request to each replica.
 
         Returns the registers that were received for each key that reached a quorum.
@@ -231,12 +247,12 @@ class Proposer:
             for node in replicas:
                 by_node.setdefault(node, []).append(key)
 
-        def collect_quorums(responses: ResponsesByNode) -> dict[TaskId, list[Register]]:
-            found: dict[TaskId, list[Register]] = {}
+        def collect_quorums(responses: ResponsesByNode) -> dict[TaskId, _Votes]:
+            found: dict[TaskId, _Votes] = {}
             for node, response in responses.items():
                 for key, row in zip(by_node[node], _get_register_results(response), strict=False):
                     if row.is_ok:
-                        found.setdefault(key, []).append(row.register)
+                        found.setdefault(key, {})[node] = row.register
             return {key: rows for key, rows in found.items() if len(rows) >= needed[key]}
 
         if not needed:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from gossipcache.dht.records.proposer import make_quorum_timeout_error
 from gossipcache.dht.records.task_record import TaskRecord
-from gossipcache.model.ids import TaskId
+from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.manifest import SignedManifest
 
 
@@ -33,6 +33,9 @@ class _Response:
 @dataclass(frozen=True, slots=True)
 class Confirmed(_Response):
     """A quorum has responded. If `record` is None, the task does not exist."""
+
+    voters: tuple[NodeId, ...] = field(default=(), compare=False)
+    """The schedulers among which the quorum is, if that is known. See `read_leases`."""
 
 
 @dataclass(frozen=True, slots=True)

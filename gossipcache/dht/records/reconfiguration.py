@@ -124,7 +124,7 @@ class Reconfigurer:
             return not (self._view.may_found_ring() or self._has_seen_ring)
         live = [node for node in live if node not in self._acceptor.wiped_members]
         if key is None:
-            return self.is_transfer_blocked or not _has_quorums(ring.as_previous, live)
+            return self.is_transfer_blocked or not has_quorums(ring.as_previous, live)
         replicas = get_replicas(ring.members, key)
         return sum(node in live for node in replicas) < quorum_size(replicas)
 
@@ -132,7 +132,7 @@ class Reconfigurer:
     def is_transfer_blocked(self) -> bool:
         """Whether new replicas cannot copy their records. Those that lack a quorum are degraded."""
         ring, live = self._acceptor.ring, self._list_live()
-        return not all(_has_quorums(earlier, live) for earlier in ring.earlier)
+        return not all(has_quorums(earlier, live) for earlier in ring.earlier)
 
     async def step(self, now_s: float) -> None:
         """Exchange rings, copy missing records and propose the next ring, as needed.
@@ -233,16 +233,16 @@ class Reconfigurer:
             if other.is_ready and other.ring.ring_id == ring.ring_id
         ]
         # A transfer reads two replicas of each record, so one offline member may be unready.
-        is_ready = _has_quorums(ring.as_previous, ready) and all(
+        is_ready = has_quorums(ring.as_previous, ready) and all(
             node in ready or node not in members or node not in live for node in ring.members
         )
         earlier = (ring.as_previous, *(() if is_ready else ring.earlier))
         proposed = VersionedRing(ring.number + 1, ring.epoch, members, earlier)
-        if not all(_has_quorums(item, _list_sources(item, live, responses)) for item in earlier):
+        if not all(has_quorums(item, _list_sources(item, live, responses)) for item in earlier):
             self._start_epoch_if_forgotten(members, responses, now_s)
         elif members == ring.members and (_is_handoff_complete(ring) or not is_ready):
             return
-        elif _has_quorums(proposed.as_previous, live) and len(earlier) <= MAX_PREVIOUS_RINGS:
+        elif has_quorums(proposed.as_previous, live) and len(earlier) <= MAX_PREVIOUS_RINGS:
             results = await self._proposer.run_write_round({NEXT_RING_KEY: ProposeRing(proposed)})
             decided = results.get(NEXT_RING_KEY)
             if isinstance(decided, Register):
@@ -272,13 +272,13 @@ class Reconfigurer:
         """
         acceptor = self._acceptor
         ring = acceptor.ring
-        if not all(_has_quorums(earlier, live) for earlier in ring.earlier):
+        if not all(has_quorums(earlier, live) for earlier in ring.earlier):
             return
         sources = {node: None for node in live for item in ring.earlier if node in item.members}
         transfer = await self._run_transfer(sources, acceptor.state.rings_since_ready)
         # A source whose disk is newer than a ring has none of its data.
         if acceptor.ring.ring_id == ring.ring_id and all(
-            _has_quorums(item, [n for n, born in transfer.finished.items() if born <= item.number])
+            has_quorums(item, [n for n, born in transfer.finished.items() if born <= item.number])
             for item in ring.earlier
         ):
             self._transfer = None
@@ -335,7 +335,7 @@ def _is_handoff_complete(ring: VersionedRing) -> bool:
     return all(item.members == ring.members and not item.is_forced for item in ring.earlier)
 
 
-def _has_quorums(ring: PreviousRing, available: Collection[NodeId]) -> bool:
+def has_quorums(ring: PreviousRing, available: Collection[NodeId]) -> bool:
     """Return whether `available` includes a majority of every replica set of `ring`."""
     missing_count = sum(node not in available for node in ring.members)
     tolerated_count = 0 if ring.is_forced or len(ring.members) < RECORD_REPLICAS else 1

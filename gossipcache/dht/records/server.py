@@ -13,7 +13,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from heapq import nlargest
@@ -56,6 +56,7 @@ from gossipcache.dht.records.proposer import (
     ResponsesByNode,
     make_quorum_lost_error,
 )
+from gossipcache.dht.records.read_leases.grantor import LeaseGrantor, Lessee
 from gossipcache.dht.records.reconfiguration import Reconfigurer, SchedulerView
 from gossipcache.dht.records.round_trips import MAX_ROUND_TRIP_S, RoundTripEstimator
 from gossipcache.dht.records.task_record import (
@@ -103,8 +104,10 @@ from gossipcache.protocol.messages.paxos import (
     StateTransferResponse,
     VersionedRing,
 )
+from gossipcache.protocol.messages.read_leases import ReadLeaseRequest, ReadLeaseResponse
 from gossipcache.protocol.messages.records import (
     MAX_TASKS_PER_MESSAGE,
+    MAX_VOTERS,
     ListTasksRequest,
     ListTasksResponse,
     OfferRecordsRequest,
@@ -201,6 +204,8 @@ class RecordServer:
     journal_path: PurePath
 
     def __post_init__(self) -> None:
+        self._grantor = LeaseGrantor(self.rpc, self.metrics, self.env.entropy)
+        """It outlives `run`, because this node's own leases do."""
         self._offers = OfferTable()
         self._offers_expire_at = inf
         self._round_trips = RoundTripEstimator()
@@ -236,6 +241,7 @@ class RecordServer:
         rpc.register_handler(WriteRecordsRequest, self._handle_write)
         rpc.register_handler(PeekRecordsRequest, self._handle_peek)
         rpc.register_handler(OfferRecordsRequest, self._handle_offers)
+        rpc.register_handler(ReadLeaseRequest, self._handle_lease)
         rpc.register_handler(WatchRecordRequest, self._handle_watch)
         rpc.register_handler(ListTasksRequest, self._handle_list_tasks)
         rpc.register_handler(ListChangesRequest, self._handle_list_changes)
@@ -276,6 +282,8 @@ class RecordServer:
         try:
             self.is_loading = True
             await self._log.open()
+            if self.acceptor.state.may_have_leases:
+                self._grantor.assume_forgotten_grants()
             is_alone = self.acceptor.ring.members == (self.me,)
             # On a first join, our own epoch must not compete with the cluster's.
             if self._is_journal_void or (is_alone and self.dependencies.is_first_join()):
@@ -472,12 +480,12 @@ class RecordServer:
         """Pass a request to the acceptor, and respond once its effects are durable."""
         if "scheduler" not in peer.roles:
             raise NotPermitted("only schedulers may send this message")
-        if self._background.nursery is None:
-            raise NotReady("scheduler is starting or stopping")
-        if self._log.fault:
-            raise NotReady(f"the scheduler's disk is {self._log.fault}")
+        self._check_can_vote()
         if peer.node_id != self.me:
             self._contact.record_request()
+        if isinstance(message, PaxosAcceptRequest | StateTransferRequest | RingExchangeRequest):
+            await self._recall_leases(message.ring, partial(self._iter_changed_names, message))
+            self._check_can_vote()
         proposals = message.proposals if isinstance(message, PaxosAcceptRequest) else ()
         before = {
             proposal.key: self.acceptor.get_register(proposal.key)
@@ -508,6 +516,12 @@ class RecordServer:
         if isinstance(response, PaxosResponse):
             return replace(response, wall_s=int(self.env.wall_time()))
         return response
+
+    def _check_can_vote(self) -> None:
+        if self._background.nursery is None:
+            raise NotReady("scheduler is starting or stopping")
+        if self._log.fault:
+            raise NotReady(f"the scheduler's disk is {self._log.fault}")
 
     def _snapshot_ring_state(self) -> object:
         acceptor = self.acceptor
@@ -580,6 +594,7 @@ class RecordServer:
             await trio.sleep(REPAIR_INTERVAL_S)
             await self._update_names()
             await self._expire_offers()
+            await self._expire_leases()
             if not self._reconfigurer.is_stable:
                 self.trigger_reconfiguration()  # A Paxos response may have revealed a newer ring.
             if self._reconfigurer.list_offline_members():
@@ -610,6 +625,53 @@ class RecordServer:
                         register, self._get_cluster_time() - TOMBSTONE_RETENTION_S
                     ),
                 )
+
+    # Read leases
+
+    async def _handle_lease(self, peer: Peer, message: ReadLeaseRequest) -> ReadLeaseResponse:
+        await self._update_names()
+        self._check_can_vote()
+        ring = self.acceptor.ring
+        if self.me not in ring.members or not self.acceptor.state.is_ready or self.is_degraded:
+            raise NotReady("cannot grant a lease: the scheduler cannot vouch for its records")
+        lessee = Lessee(peer.node_id, message.process)
+        response = ReadLeaseResponse(
+            grant_id=self._grantor.grant(lessee, message.folder, ring.ring_id),
+            ring=ring,
+            is_vacant=self._names.is_vacant(message.folder),
+            wall_s=int(self.env.wall_time()),
+        )
+        if peer.node_id != self.me:
+            self.acceptor.set_may_have_leases(True)
+        await self._log.commit()
+        return response
+
+    async def _recall_leases(
+        self, ring: VersionedRing, iter_changed_names: Callable[[], Iterable[str]]
+    ) -> None:
+        """End the leases that a request contradicts. Act on it before the next checkpoint."""
+        await self._grantor.wait_for_forgotten_grants()
+        while grants := self._grantor.list_contradicted(
+            max(ring.ring_id, self.acceptor.ring.ring_id), iter_changed_names()
+        ):
+            await self._grantor.recall(grants)
+
+    def _iter_changed_names(self, message: Message) -> Iterator[str]:
+        """Yield the names that a request gives another value. A purge changes no answer."""
+        for proposal in message.proposals if isinstance(message, PaxosAcceptRequest) else ():
+            is_repair = proposal.value == self.acceptor.get_register(proposal.key).value
+            if is_repair or proposal.key == NEXT_RING_KEY:
+                continue
+            record = decode_record(proposal.value)
+            if record is not None:
+                yield record.last_manifest.manifest.cid
+
+    async def _expire_leases(self) -> None:
+        self._grantor.purge()
+        if self.acceptor.state.may_have_leases and not (self._grantor.is_bound or self._log.fault):
+            self.acceptor.set_may_have_leases(False)  # The next start need not wait.
+            with suppress(NoSpace, OSError):  # The log reports a fault itself.
+                await self._log.commit()
 
     # Degraded records
 
@@ -681,6 +743,11 @@ class RecordServer:
         except IntegrityError:
             self.dependencies.on_invalid_signatures(peer.node_id, 1)
             raise
+        manifests = (
+            item.manifest if isinstance(item, SignedTombstone) else item for item in writes
+        )
+        names = [signed.manifest.cid for signed in manifests]
+        await self._recall_leases(self.acceptor.ring, lambda: names)
         accepted = [
             write.task_id
             for write, offer in zip(writes, message.offers, strict=True)
@@ -810,7 +877,7 @@ class RecordServer:
         self._defer_to_available_schedulers()
         keys, epoch = message.task_ids, self.acceptor.ring.epoch
         is_degraded = self._reconfigurer.is_degraded
-        found = await self._proposer.read([key for key in keys if not is_degraded(key)])
+        found, voters = await self._proposer.read([key for key in keys if not is_degraded(key)])
         values = [row.value if isinstance(row, Register) else None for row in map(found.get, keys)]
         degraded = tuple(
             key
@@ -829,6 +896,7 @@ class RecordServer:
             or self.dependencies.is_sole_scheduler(),
             epoch=epoch,
             degraded=degraded,
+            voters=voters if len(voters) <= MAX_VOTERS else (),
         )
 
     async def _handle_write(self, peer: Peer, message: WriteRecordsRequest) -> WriteRecordsResponse:

@@ -55,6 +55,7 @@ MAX_TASKS_PER_MESSAGE = 128
 MAX_RECORD_BYTES = 48 * 1024
 """The size limit of an encoded record. A typical one is about 600 bytes."""
 MAX_HISTORY_ENTRIES = 8
+MAX_VOTERS = 64
 WRITE_ID_BYTES = 8
 
 T = TypeVar("T")
@@ -195,6 +196,8 @@ class ReadRecordsResponse(Message, frozen=True, kw_only=True, tag="records_read"
     as a Unix timestamp, and determines expiry. `latest_wall_s` is the high median, at which a new
     TTL starts. `is_time_confirmed` is true if at least two clocks were read, or if the cluster has
     only one scheduler.
+
+    `voters` are the schedulers whose answers made up the quorums, or empty if that is not known.
     """
 
     values: Batch[EncodedRecord | None]
@@ -203,6 +206,7 @@ class ReadRecordsResponse(Message, frozen=True, kw_only=True, tag="records_read"
     is_time_confirmed: bool
     epoch: Epoch
     degraded: TaskIdBatch = ()
+    voters: Annotated[tuple[NodeIdBytes, ...], Meta(max_length=MAX_VOTERS)] = ()
 
 
 class PeekRecordsRequest(Message, frozen=True, kw_only=True, tag="peek_records"):

@@ -323,7 +323,7 @@ class Client:
     async def _read(self, key: TaskId) -> Register | None:
         for _ in range(4):
             response = await self._run_on_scheduler(lambda node: node.proposer.read([key]))
-            if response is not None and isinstance(found := response.get(key), Register):
+            if response is not None and isinstance(found := response.registers.get(key), Register):
                 return found
         return None
 

@@ -61,7 +61,7 @@ def test_checker_detects_quorum_of_one(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 def test_checker_detects_transfer_without_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reconfiguration, "_has_quorums", lambda _ring, _available: True)
+    monkeypatch.setattr(reconfiguration, "has_quorums", lambda _ring, _available: True)
     assert find_violations(range(50), "any")
 
 

@@ -1,0 +1,176 @@
+"""A scheduler's side of read leases. The package's docstring has the argument for their safety."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from math import inf
+from typing import NamedTuple
+
+import trio
+from cachetools import TTLCache
+
+from gossipcache.errors import Busy, GossipcacheError
+from gossipcache.model.ids import NodeId, list_parent_names
+from gossipcache.net.interface import RpcTransport
+from gossipcache.protocol.messages.read_leases import (
+    NONCE_BYTES,
+    READ_LEASE_S,
+    RecallLeaseRequest,
+    RecallLeaseResponse,
+)
+from gossipcache.system.concurrency import for_each_concurrent
+from gossipcache.system.metrics import Metrics
+
+MAX_GRANTS = 16_384
+EXPIRED_GRANT_TTL_S = 3600.0
+"""How long an expired grant can be renewed, so that its holder keeps what it knows."""
+FOLDER_PAUSE_S = 2 * READ_LEASE_S
+"""A folder gets no grant for this long after a recall, so that few of its writes pay for one."""
+SILENT_HOLDER_PAUSE_S = 60.0
+"""A node gets no grant for this long after it has let a write wait."""
+
+RingId = tuple[int, int]
+
+
+class Lessee(NamedTuple):
+    """The process that has a grant."""
+
+    node: NodeId
+    process: bytes
+
+
+@dataclass(eq=False, slots=True)
+class Grant:
+    """The promise to tell `lessee` before anything in `folder` changes."""
+
+    folder: str
+    lessee: Lessee
+    grant_id: bytes
+    expires_at: float = -inf
+    is_recalled: bool = False
+
+
+class LeaseGrantor:
+    """The grants of one scheduler, which are all for the same ring."""
+
+    def __init__(
+        self, rpc: RpcTransport, metrics: Metrics, entropy: Callable[[int], bytes]
+    ) -> None:
+        self._rpc = rpc
+        self._metrics = metrics
+        self._entropy = entropy
+        self._ring_id: RingId = (0, 0)
+        self._by_folder: dict[str, dict[Lessee, Grant]] = {}
+        self._by_expiry: OrderedDict[Grant, None] = OrderedDict()
+        self._paused_folders = TTLCache[str, None](MAX_GRANTS, FOLDER_PAUSE_S, trio.current_time)
+        self._paused_nodes = TTLCache[NodeId, None](
+            MAX_GRANTS, SILENT_HOLDER_PAUSE_S, trio.current_time
+        )
+        self._forgotten_until = -inf
+        self._bound_until = -inf
+
+    def __len__(self) -> int:
+        return len(self._by_expiry)
+
+    @property
+    def is_bound(self) -> bool:
+        """Whether a grant may be in force, including one from before a restart."""
+        return trio.current_time() < self._bound_until
+
+    def assume_forgotten_grants(self) -> None:
+        """Act as if an earlier process had just granted a lease on every folder."""
+        self._forgotten_until = self._bound_until = trio.current_time() + READ_LEASE_S
+
+    async def wait_for_forgotten_grants(self) -> None:
+        if trio.current_time() < self._forgotten_until:
+            await trio.sleep_until(self._forgotten_until)
+
+    def grant(self, lessee: Lessee, folder: str, ring_id: RingId) -> bytes:
+        """Grant or renew a lease, and return the ID of the grant. Raises `Busy`."""
+        if ring_id != self._ring_id:
+            self._remove_expired(trio.current_time())
+            if self:
+                raise Busy("cannot grant a lease: those of the previous ring are in force")
+            self._ring_id = ring_id
+        if folder in self._paused_folders or lessee.node in self._paused_nodes:
+            raise Busy("cannot grant a lease: one was recalled a moment ago")
+        grant = self._by_folder.get(folder, {}).get(lessee) or self._add_grant(lessee, folder)
+        if grant.is_recalled:
+            self._remove_if_expired(grant)  # The write that recalled it has been cancelled.
+            raise Busy("cannot renew the lease: it is being recalled")
+        grant.expires_at = self._bound_until = trio.current_time() + READ_LEASE_S
+        self._by_expiry.move_to_end(grant)
+        return grant.grant_id
+
+    def _add_grant(self, lessee: Lessee, folder: str) -> Grant:
+        if len(self) >= MAX_GRANTS:
+            self._remove_if_expired(next(iter(self._by_expiry)))
+        if len(self) >= MAX_GRANTS:
+            raise Busy("cannot grant a lease: too many are in force")
+        grant = Grant(folder, lessee, self._entropy(NONCE_BYTES))
+        self._by_folder.setdefault(folder, {})[lessee] = grant
+        self._by_expiry[grant] = None
+        return grant
+
+    def list_contradicted(self, ring_id: RingId, changed_names: Iterable[str]) -> list[Grant]:
+        """Return the grants to recall before we act for a ring, and change some names."""
+        if not self or ring_id != self._ring_id:
+            return list(self._by_expiry)
+        folders = {
+            folder: None for name in changed_names for folder in (name, *list_parent_names(name))
+        }
+        return [grant for folder in folders for grant in self._by_folder.get(folder, {}).values()]
+
+    async def recall(self, grants: Sequence[Grant]) -> None:
+        """End `grants`, within `READ_LEASE_S`. Others may be made meanwhile."""
+        for grant in grants:
+            self._remove_if_expired(grant)
+        in_force = [grant for grant in grants if grant in self._by_expiry]
+        for grant in in_force:
+            grant.is_recalled = True
+            self._paused_folders[grant.folder] = None
+        if in_force:
+            await for_each_concurrent(in_force, self._recall_one)
+
+    async def _recall_one(self, grant: Grant) -> None:
+        with trio.move_on_at(grant.expires_at) as wait:
+            # A failure proves nothing: the holder may be alive behind a broken connection.
+            while grant in self._by_expiry and not await self._ask_to_return(grant):  # noqa: ASYNC110
+                await trio.sleep(READ_LEASE_S / 10)
+        if grant not in self._by_expiry:
+            return  # A concurrent write has recalled it.
+        self._remove(grant)
+        if wait.cancelled_caught:
+            self._paused_nodes[grant.lessee.node] = None
+            self._metrics.read_leases_waited_out.inc()
+        else:
+            self._metrics.read_leases_returned.inc()
+
+    async def _ask_to_return(self, grant: Grant) -> bool:
+        request = RecallLeaseRequest(folder=grant.folder, process=grant.lessee.process)
+        with suppress(GossipcacheError):
+            await self._rpc.request(grant.lessee.node, request, RecallLeaseResponse, inf)
+            return True
+        return False
+
+    def purge(self) -> None:
+        """Forget the grants that have not been renewed for `EXPIRED_GRANT_TTL_S`."""
+        self._remove_expired(trio.current_time() - EXPIRED_GRANT_TTL_S)
+
+    def _remove_expired(self, cutoff: float) -> None:
+        while self and (oldest := next(iter(self._by_expiry))).expires_at <= cutoff:
+            self._remove(oldest)
+
+    def _remove_if_expired(self, grant: Grant) -> None:
+        if grant.expires_at <= trio.current_time():
+            self._remove(grant)
+
+    def _remove(self, grant: Grant) -> None:
+        del self._by_expiry[grant]
+        grants = self._by_folder[grant.folder]
+        del grants[grant.lessee]
+        if not grants:
+            del self._by_folder[grant.folder]

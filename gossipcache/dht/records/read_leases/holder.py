@@ -1,0 +1,206 @@
+"""A reader's side of read leases. The package's docstring has the argument for their safety."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property, partial
+from math import inf
+
+import trio
+from cachetools import FIFOCache, TTLCache
+
+from gossipcache.dht.records.reads import Confirmed
+from gossipcache.dht.records.reconfiguration import has_quorums
+from gossipcache.errors import GossipcacheError, NotPermitted, ProtocolError
+from gossipcache.model.ids import NodeId, TaskId, list_parent_names
+from gossipcache.net.interface import Peer, RpcTransport
+from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.protocol.messages.read_leases import (
+    NONCE_BYTES,
+    READ_LEASE_S,
+    ReadLeaseRequest,
+    ReadLeaseResponse,
+    RecallLeaseRequest,
+    RecallLeaseResponse,
+)
+from gossipcache.system.concurrency import BackgroundTasks, for_each_concurrent
+from gossipcache.system.env import Env
+
+USABLE_S = 0.9 * READ_LEASE_S
+"""How long we use a lease. The rest allows for a clock that runs slower than a grantor's."""
+MIN_READS = 8
+"""How many reads within `READ_LEASE_S` are worth a request. One command makes fewer."""
+RETRY_PAUSE_S = 2 * READ_LEASE_S
+OLD_SCHEDULER_PAUSE_S = 60.0
+"""How long we leave out a scheduler that does not know the request."""
+MAX_LEASES = 4096
+MAX_KEPT_READS = 200_000
+"""About 40 MB. A vacant directory takes one, however many files it has."""
+
+
+@dataclass(eq=False, slots=True)
+class ReadLease:
+    """The grants for one folder. A lease whose grants change is replaced, and is void for good."""
+
+    grant_ids: Mapping[NodeId, bytes]
+    is_vacant: bool
+    expires_at: float = -inf
+    """On the clock `Env.boot_time`."""
+    ends_by_wall_s: float = inf
+    """A Unix time that no grantor's clock reaches before the lease expires."""
+
+
+@dataclass
+class LeaseHolder:
+    """Keeps leases on the folders that this node reads often, and the reads that they cover."""
+
+    env: Env
+    rpc: RpcTransport
+    background: BackgroundTasks
+    list_schedulers: Callable[[], Sequence[NodeId]]
+
+    def __post_init__(self) -> None:
+        self._leases: dict[str, ReadLease] = {}
+        """In the order of their last renewal. A lapsed one is kept, because it may be renewed."""
+        self._kept_reads = FIFOCache[TaskId, tuple[ReadLease, bytes | None]](MAX_KEPT_READS)
+        """The hash of each task's manifest, or None if it has none."""
+        self._requests: dict[str, trio.CancelScope] = {}
+        self._read_counts: Counter[str] = Counter()
+        self._counts_expire_at = -inf
+        self._paused_folders = TTLCache[str, None](MAX_LEASES, RETRY_PAUSE_S, trio.current_time)
+        self._old_schedulers = TTLCache[NodeId, None](
+            MAX_LEASES, OLD_SCHEDULER_PAUSE_S, trio.current_time
+        )
+        self.rpc.register_handler(RecallLeaseRequest, self._handle_recall)
+
+    @cached_property
+    def _process(self) -> bytes:
+        return self.env.entropy(NONCE_BYTES)
+
+    # Using leases
+
+    def find_lease(self, name: str) -> ReadLease | None:
+        """Return the narrowest lease in force that covers `name`."""
+        now = self.env.boot_time()
+        leases = map(self._leases.get, (name, *list_parent_names(name)))
+        return next((lease for lease in leases if lease and now < lease.expires_at), None)
+
+    def keep_read(self, lease: ReadLease, task_id: TaskId, read: Confirmed) -> None:
+        """Keep the result of a read that began after `find_lease` had returned `lease` for it."""
+        if read.voters and all(node in lease.grant_ids for node in read.voters):
+            self._kept_reads[task_id] = lease, None if read.head is None else read.head.hash
+
+    def is_current(self, task_id: TaskId, signed: SignedManifest | None) -> bool:
+        """Return whether a quorum read would return `signed` now. None means a missing task."""
+        lease, kept_hash = self._kept_reads.get(task_id, (None, None))
+        if lease is None or self.env.boot_time() >= lease.expires_at:
+            return False
+        if signed is None:
+            return kept_hash is None
+        return kept_hash == signed.hash and not signed.manifest.is_expired(lease.ends_by_wall_s)
+
+    def is_vacant(self, folder: str) -> bool:
+        """Return whether a quorum read would find no name below `folder` now."""
+        lease = self._leases.get(folder)
+        return lease is not None and lease.is_vacant and self.env.boot_time() < lease.expires_at
+
+    # Getting leases
+
+    def count_read(self, folders: Sequence[str]) -> None:
+        """Count a read that a lease on any of `folders`, narrowest first, would have covered.
+
+        The narrowest folder that is read often gets a lease, because fewer writes disturb it.
+        """
+        now = self.env.boot_time()
+        if now >= self._counts_expire_at:
+            self._read_counts.clear()
+            self._counts_expire_at = now + READ_LEASE_S
+        for folder in folders:
+            lease = self._leases.get(folder)
+            if folder in self._requests:
+                return
+            if lease is not None and now < lease.expires_at:
+                self._read_counts[folder] += 1
+                if lease.expires_at - now < USABLE_S / 2:
+                    self._request_if_worthwhile(folder)
+                return
+        for folder in folders:
+            self._read_counts[folder] += 1
+            if self._request_if_worthwhile(folder):
+                return
+
+    def _request_if_worthwhile(self, folder: str) -> bool:
+        if self._read_counts[folder] < MIN_READS or folder in self._paused_folders:
+            return False
+        schedulers = self.list_schedulers()
+        if self._read_counts[folder] < len(schedulers):
+            return False  # A lease would cost more requests than it saves.
+        del self._read_counts[folder]
+        self.background.start_soon("a request for a lease", self._request, folder, schedulers)
+        self._requests[folder] = trio.CancelScope()
+        return True
+
+    async def _request(self, folder: str, schedulers: Sequence[NodeId]) -> None:
+        grants: dict[NodeId, ReadLeaseResponse] = {}
+        request = ReadLeaseRequest(folder=folder, process=self._process)
+        asked = [node for node in schedulers if node not in self._old_schedulers]
+        expires_at = self.env.boot_time() + USABLE_S
+        try:
+            with self._requests[folder] as scope:
+                scope.deadline = trio.current_time() + USABLE_S
+                await for_each_concurrent(asked, partial(self._ask_for_grant, request, grants))
+        finally:
+            del self._requests[folder]
+        if scope.cancel_called or not _are_grants_sufficient(grants):
+            self._paused_folders[folder] = None
+        else:
+            self._install(folder, grants, expires_at)
+
+    async def _ask_for_grant(
+        self, request: ReadLeaseRequest, grants: dict[NodeId, ReadLeaseResponse], node: NodeId
+    ) -> None:
+        try:
+            grants[node] = await self.rpc.request(node, request, ReadLeaseResponse, inf)
+        except ProtocolError:
+            self._old_schedulers[node] = None
+        except GossipcacheError:
+            pass  # The others may be enough.
+
+    def _install(
+        self, folder: str, grants: Mapping[NodeId, ReadLeaseResponse], expires_at: float
+    ) -> None:
+        grant_ids = {node: grant.grant_id for node, grant in grants.items()}
+        lease = self._end_lease(folder)
+        if lease is None or lease.grant_ids != grant_ids:
+            lease = ReadLease(grant_ids, all(grant.is_vacant for grant in grants.values()))
+        lease.expires_at = expires_at
+        # A grantor rounds its time down to a whole second.
+        lease.ends_by_wall_s = max(grant.wall_s for grant in grants.values()) + 1 + READ_LEASE_S
+        self._leases[folder] = lease
+        if len(self._leases) > MAX_LEASES:
+            self._end_lease(next(iter(self._leases)))
+
+    def _end_lease(self, folder: str) -> ReadLease | None:
+        lease = self._leases.pop(folder, None)
+        if lease is not None:
+            lease.expires_at = -inf
+        return lease
+
+    async def _handle_recall(self, _peer: Peer, message: RecallLeaseRequest) -> RecallLeaseResponse:
+        if message.process != self._process:
+            raise NotPermitted("cannot return the lease: another process has it")
+        self._end_lease(message.folder)
+        self._paused_folders[message.folder] = None
+        if message.folder in self._requests:
+            self._requests[message.folder].cancel()
+        return RecallLeaseResponse()
+
+
+def _are_grants_sufficient(grants: Mapping[NodeId, ReadLeaseResponse]) -> bool:
+    """Return whether the grants are for one ring, and include a quorum of each replica set."""
+    rings = [grant.ring for grant in grants.values()]
+    if not rings or any(ring != rings[0] for ring in rings):
+        return False
+    return has_quorums(rings[0].as_previous, grants)
