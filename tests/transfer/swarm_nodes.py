@@ -32,6 +32,10 @@ from tests.transfer.samples import StoreHarness
 R = TypeVar("R")
 
 
+async def find_no_holders(_task_id: bytes) -> list[NodeId]:
+    return []
+
+
 class SwarmNode:
     """A minimal node, identified by a one-letter `name`."""
 
@@ -58,6 +62,7 @@ class SwarmNode:
             self.metrics,
             DecisionLog(bytes.hex),
             self.limits,
+            find_no_holders,
         )
         self.server = PieceServer(
             self.node_id,

@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 
 import trio
@@ -33,8 +34,10 @@ from gossipcache.protocol.messages.transfer import (
     InlineContentResponse,
     InlinePartRequest,
 )
+from gossipcache.system.concurrency import run_with_background
 from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
+from gossipcache.transfer.download.start_queues import HolderFinder
 from gossipcache.transfer.limits import TransferLimits
 from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.committer import NewBlob
@@ -44,6 +47,7 @@ from gossipcache.transfer.store.store import Store
 
 HEDGE_DELAY_S = 0.1
 """How long to wait for a response before also asking the next node."""
+SILENCE_POLL_INTERVAL_S = 0.5
 MAX_NODES_PER_TASK = 5
 _ENTRY_OVERHEAD_BYTES = 80
 
@@ -88,6 +92,7 @@ class InlineFetcher:
     limits: TransferLimits
     part_server: InlinePartServer
     suggest_holders: SuggestHolders
+    find_holders: HolderFinder
 
     def __post_init__(self) -> None:
         self._part_client = InlinePartClient(self.transport, self.limits)
@@ -99,12 +104,42 @@ class InlineFetcher:
         zone, zone_of = self.membership.me.zone, self.membership.zone_of
         if zone_of(source.holder) != zone and zone in map(zone_of, source.others):
             return None
+        holder = source.holder
+
+        async def replace_silent_holder() -> None:
+            nonlocal holder
+            holder = await self._wait_for_replacement(source.holder, reference.task_id)
+            first_attempt.cancel()
+
+        with trio.CancelScope() as first_attempt:
+            fetch = partial(self._fetch_parts_from, source, reference)
+            return await run_with_background(replace_silent_holder, fetch)
+        # We move only once, because it may be our own link that is slow.
+        return await self._fetch_parts_from(PartSource(holder, ()), reference)
+
+    async def _fetch_parts_from(
+        self, source: PartSource, reference: Reference
+    ) -> InlineContent | None:
         try:
             data = await self._part_client.fetch(source, reference.blob_id, reference.size)
         except GossipcacheError:
             return None
         entry = InlineContentEntry(reference.blob_id, data, ())
         return self.verify_entry(reference.signed, source.holder, entry)
+
+    async def _wait_for_replacement(self, holder: NodeId, task_id: TaskId) -> NodeId:
+        """Wait until `holder` is silent, and return a node that has the task and is not slow."""
+        zone, zone_of = self.membership.me.zone, self.membership.zone_of
+        is_slow = self.transport.round_trips.is_slow
+        while True:
+            await trio.sleep(SILENCE_POLL_INTERVAL_S)
+            if not self._part_client.is_silent(holder):
+                continue
+            holders = await self.find_holders(task_id)
+            others = [node for node in holders if node != holder and not is_slow(node)]
+            if others and self._part_client.is_silent(holder):
+                nearby = [node for node in others if zone_of(node) == zone]
+                return self.env.rng.choice(nearby or others)
 
     async def fetch_from_node(
         self, node: NodeId, references: Sequence[Reference]

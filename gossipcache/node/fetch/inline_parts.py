@@ -9,6 +9,7 @@ A slow link is no reason for a download, whose many connections would starve eac
 
 from __future__ import annotations
 
+import math
 from contextlib import closing
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
@@ -38,6 +39,8 @@ TARGET_DELAY_S = 0.25
 """A part that takes longer shrinks the window, and any other grows it, as in LEDBAT (RFC 6817)."""
 PART_TIMEOUT_S = 10.0
 """A part may share a slow uplink with those of many readers."""
+MAX_SILENCE_S = 1.0
+"""After this long without any part, a reader looks for another holder, but goes on waiting."""
 GROUP_COMMIT_DELAY_S = 0.05
 """How long a complete blob waits for others that are in flight."""
 OFFER_TTL_S = 1.0
@@ -64,6 +67,17 @@ class InlinePartClient:
     def __post_init__(self) -> None:
         self._windows = LRUCache[NodeId, trio.CapacityLimiter](MAX_TABLE_ENTRIES)
         self._window_drained = Notifier()
+        self._sent_at: dict[NodeId, list[float]] = {}
+        """When each request that is in flight to a holder was sent, oldest first."""
+        self._answered_at = LRUCache[NodeId, float](MAX_TABLE_ENTRIES)
+
+    def is_silent(self, holder: NodeId) -> bool:
+        """Return whether `holder` owes us parts, and has sent none for unusually long."""
+        if holder not in self._sent_at:
+            return False
+        since = max(self._sent_at[holder][0], self._answered_at.get(holder, -math.inf))
+        patience_s = self.transport.round_trips.extend(MAX_SILENCE_S, holder)
+        return trio.current_time() - since >= patience_s
 
     async def fetch(self, source: PartSource, blob_id: BlobId, size: int) -> bytes:
         """Return the unverified content of a blob.
@@ -105,6 +119,7 @@ class InlinePartClient:
         self, holder: NodeId, request: InlinePartRequest, window: trio.CapacityLimiter
     ) -> bytes:
         sent_at = trio.current_time()
+        self._sent_at.setdefault(holder, []).append(sent_at)
         try:
             response = await self.transport.request(
                 holder, request, InlinePartResponse, PART_TIMEOUT_S
@@ -113,6 +128,11 @@ class InlinePartClient:
             # The reads that wait for this holder give up together, instead of each in turn.
             self._windows.pop(holder, None)
             raise
+        finally:
+            self._sent_at[holder].remove(sent_at)
+            if not self._sent_at[holder]:
+                del self._sent_at[holder]
+        self._answered_at[holder] = trio.current_time()
         if trio.current_time() - sent_at > TARGET_DELAY_S:
             window.total_tokens = max(window.total_tokens - 1, MIN_WINDOW_PARTS)
         else:

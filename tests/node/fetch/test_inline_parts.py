@@ -135,8 +135,32 @@ def test_reads_leave_slow_holder_when_another_has_content() -> None:
             await world.export("n2", cid)
         await trio.sleep(2.0)
         delay_parts(world, 2.0)
+        sent_bytes = sum(count_sent_bytes(world))
+        assert await export_together(world, cids) < 2 * 2.0
+        assert sum(count_sent_bytes(world)) - sent_bytes < 2 * PHOTO_BYTES
+
+    run_in_cluster(test, nodes=3, transfer=DEFAULT_PIECES)
+
+
+def test_slow_parts_are_awaited_when_no_other_node_has_content() -> None:
+    async def test(world: SimCluster) -> None:
+        cids = await import_photos(world, 3)
+        delay_parts(world, 4.0)
         await export_together(world, cids)
-        assert world.node("n2").metrics.value("piece_sent_bytes") > 0
+        assert count_sent_bytes(world) == (3 * PHOTO_BYTES, 0)
+
+    run_in_cluster(test, nodes=3, transfer=DEFAULT_PIECES)
+
+
+def test_slow_downlink_costs_few_duplicates_when_two_nodes_have_content() -> None:
+    async def test(world: SimCluster) -> None:
+        cids = await import_photos(world, 5)
+        for cid in cids:
+            await world.export("n2", cid)
+        await trio.sleep(2.0)
+        world.fabric.hosts[world.machines["n1"].ip].down_bytes_per_s = 50_000
+        assert await export_together(world, cids) < 1.5 * 5 * PHOTO_BYTES / 50_000
+        assert world.sum_metric("piece_sent_bytes") == 0
 
     run_in_cluster(test, nodes=3, transfer=DEFAULT_PIECES)
 
