@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
+from functools import lru_cache
 from xml.parsers import expat
-from xml.sax.saxutils import escape
 
 from gossipcache.gateway.s3.operations import S3Error
 from gossipcache.model.units import format_utc
@@ -17,7 +18,8 @@ MAX_XML_TEXT_CHARS = 4096
 """Enough for the longest allowed key, which is 1,024 bytes."""
 XML_CHUNK_BYTES = 64 * 1024
 """A new element must start in every chunk of this size, which bounds the parser's work."""
-_CONTROL_CHAR_ESCAPES = {code: f"&#{code};" for code in range(32)}
+_NEEDS_ESCAPE = re.compile(r"[&<>\x00-\x1f]")
+_NAMED_ENTITIES = {"&": "&amp;", "<": "&lt;", ">": "&gt;"}
 
 
 def format_element(name: str, *inner: str) -> str:
@@ -29,17 +31,24 @@ def build_document(name: str, *inner: str, namespace: str = XMLNS_ATTRIBUTE) -> 
 
 
 def format_fields(**fields: object) -> str:
-    """Build one text element for each field whose value is not None.
-
-    Control characters are escaped, so that parsers preserve them.
-    """
+    """Build one text element for each field whose value is not None."""
     return "".join(
-        format_element(name, escape(str(value)).translate(_CONTROL_CHAR_ESCAPES))
+        f"<{name}>{escape_text(str(value))}</{name}>"
         for name, value in fields.items()
         if value is not None
     )
 
 
+def escape_text(text: str) -> str:
+    """Escape markup, and also control characters, so that parsers preserve them."""
+    return _NEEDS_ESCAPE.sub(_escape_character, text)
+
+
+def _escape_character(match: re.Match[str]) -> str:
+    return _NAMED_ENTITIES.get(match[0]) or f"&#{ord(match[0])};"
+
+
+@lru_cache(maxsize=256)  # The objects of a listing often share their second.
 def format_timestamp(at: float) -> str:
     return format_utc(at).replace(" ", "T")
 

@@ -9,7 +9,12 @@ from typing import TypeVar
 from urllib.parse import quote
 
 from gossipcache.gateway.paths import PathInfo
-from gossipcache.gateway.s3.documents import format_element, format_fields, format_timestamp
+from gossipcache.gateway.s3.documents import (
+    escape_text,
+    format_element,
+    format_fields,
+    format_timestamp,
+)
 from gossipcache.gateway.s3.operations import S3Error
 from gossipcache.httpd.exchange import parse_uint
 
@@ -56,9 +61,9 @@ def decode_continuation_token(token: str) -> str:
 def format_entry(key: str, info: PathInfo, owner: str = "") -> str:
     if info.is_directory:
         return format_element("CommonPrefixes", format_fields(Prefix=key))
-    storage_class = format_fields(StorageClass="STANDARD")
-    return format_element(
-        "Contents", format_fields(Key=key), format_attributes(info), storage_class, owner
+    return (
+        f"<Contents><Key>{escape_text(key)}</Key>{format_attributes(info)}"
+        f"<StorageClass>STANDARD</StorageClass>{owner}</Contents>"
     )
 
 
