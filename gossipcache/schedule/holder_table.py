@@ -151,10 +151,19 @@ class HolderTable:
                 other = AnnouncedTask(task_id, held.version, blob_id, count, count, False)
                 yield holder.node_id, other
 
-    def list_copies(self, task_id: TaskId, blob_id: BlobId) -> list[NodeId]:
-        """Return the live nodes that have announced the blob as complete and current."""
-        holders = self.iter_holders(task_id, blob_id)
-        return [node_id for node_id, held in holders if held.is_current and held.complete]
+    def list_copies(self, task_id: TaskId, blob_id: BlobId, piece_count: int) -> list[NodeId]:
+        """Return the live nodes that have announced the blob as complete and current.
+
+        This does not decode the record, because a listing calls it for each name.
+        """
+        return [
+            holder.node_id
+            for holder in self._holders.get(task_id, ())
+            if (held := holder.announced[task_id]).blob_id == blob_id
+            and held.is_current
+            and held.pieces == held.piece_count == piece_count
+            and self.cluster.is_alive(holder.node_id)
+        ]
 
     def select_counted_copies(
         self, current: SignedManifest, copies: Iterable[NodeId]
@@ -350,7 +359,10 @@ class HolderTable:
         if holders is None:
             return
         current = self.cluster.get_manifest(task_id)
-        copies = dict.fromkeys(self.list_copies(task_id, current.blob_id) if current else ())
+        copies: dict[NodeId, None] = {}
+        if current:
+            piece_count = current.manifest.piece_count
+            copies = dict.fromkeys(self.list_copies(task_id, current.blob_id, piece_count))
         surplus = 0 if current is None else len(copies) - current.manifest.copies
         repairer, missing_count = None, 0
         if current is not None and copies:

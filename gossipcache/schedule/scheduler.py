@@ -183,7 +183,7 @@ class Scheduler:
         current = self._cluster.get_manifest(task_id)
         if current is None:
             return ()
-        copies = self.holders.list_copies(task_id, current.blob_id)
+        copies = self.holders.list_copies(task_id, current.blob_id, current.manifest.piece_count)
         copies.sort(key=lambda node_id: (node_id != current.publisher, node_id))
         if only_counted:
             copies = self.holders.select_counted_copies(current, copies)

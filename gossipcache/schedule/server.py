@@ -117,9 +117,9 @@ class SchedulerServer:
         """Return the nodes that had a complete copy of the task when they went offline."""
         return self._scheduler.holders.list_offline_holders(task_id)
 
-    def list_copies(self, task_id: TaskId, blob_id: BlobId) -> list[NodeId]:
+    def list_copies(self, task_id: TaskId, blob_id: BlobId, piece_count: int) -> list[NodeId]:
         """Return the live nodes that have announced the blob as complete and current."""
-        return self._scheduler.holders.list_copies(task_id, blob_id)
+        return self._scheduler.holders.list_copies(task_id, blob_id, piece_count)
 
     def sample_holders(self, task_id: TaskId, requester: NodeId) -> tuple[NodeId, ...]:
         """Return a random sample of complete holders, preferring the requester's zone.

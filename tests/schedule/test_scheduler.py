@@ -384,7 +384,9 @@ class TestCopies:
         self, replica: SchedulerHarness, entry: AnnouncedTask
     ) -> None:
         replica.announce(OTHER_SEED, entry)
-        assert replica.scheduler.holders.list_copies(TASK.task_id, TASK.blob_id) == [SEED.node_id]
+        holders, piece_count = replica.scheduler.holders, TASK.manifest.piece_count
+        assert holders.list_copies(TASK.task_id, TASK.blob_id, piece_count) == [SEED.node_id]
+        assert not holders.list_copies(TASK.task_id, TASK.blob_id, piece_count + 1)
         assert sample(replica, "spare", SEED) == ()
 
     def test_original_is_not_spare(self, replica: SchedulerHarness) -> None:

@@ -8,6 +8,11 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Sequence
+from functools import lru_cache
+from math import inf
+from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from gossipcache.dht.records.acceptor import Acceptor, get_replicas
 from gossipcache.dht.records.task_record import TaskRecord, decode_record
@@ -35,11 +40,25 @@ BATCH_SIZE = 200
 """How many records to process between Trio checkpoints (about 3 ms of work)."""
 MAX_SCANNED_PER_PAGE = 2000
 """Limits the work per page, because most of the scanned entries may be deleted tasks."""
+_SUMMARY_CACHE_SIZE = 4096
+"""How many records can be listed again without being decoded. Each takes about 2 KB."""
 _ROW_OVERHEAD_BYTES = 190
 """An upper bound on the encoded size of a listed task, excluding its name and holders."""
 
+HolderFinder = Callable[[TaskId, BlobId, int], Sequence[NodeId]]
+"""Returns the nodes that have a complete copy of a task's blob, given its number of pieces."""
 _Name = tuple[str, str]
 """A task's cid and tag."""
+
+
+class _Summary(NamedTuple):
+    """What a listing needs of a record that has a manifest."""
+
+    row: ListedTask
+    """Without the holders, which change independently of the record."""
+    blob_id: BlobId
+    piece_count: int
+    expires_at: float
 
 
 class NameTable:
@@ -120,12 +139,9 @@ class NameTable:
         self,
         message: ListTasksRequest,
         now_s: float,
-        get_holders: Callable[[TaskId, BlobId], Sequence[NodeId]],
+        get_holders: HolderFinder,
     ) -> ListTasksResponse:
-        """Return the next tasks in name order, as many as fit in one message.
-
-        `get_holders` returns the nodes that have a complete copy of a given blob.
-        """
+        """Return the next tasks in name order, as many as fit in one message."""
         self._merge_unsorted()
         start = bisect_left(self._entries, (message.prefix,))
         if message.after is not None:
@@ -156,36 +172,26 @@ class NameTable:
         self,
         name: _Name,
         now_s: float,
-        get_holders: Callable[[TaskId, BlobId], Sequence[NodeId]],
+        get_holders: HolderFinder,
     ) -> ListedTask | None:
         key = derive_task_id(*name)
         offer = self._get_offer(key)
-        record = offer or decode_record(self._acceptor.get_register(key).value)
-        if record is None or record.manifest is None:
+        if offer is None:
+            summary = _summarize_encoded(self._acceptor.get_register(key).value)
+        else:
+            summary = _summarize(offer)
+        if summary is None:
             if offer is None:  # An offered deletion may never reach the register.
                 del self._entries[bisect_left(self._entries, name)]
             return None
-        task, manifest = record.manifest, record.manifest.manifest
-        if manifest.is_expired(now_s):
+        if summary.expires_at <= now_s:
             return None
         acceptor = self._acceptor
         if offer is None and acceptor.me not in get_replicas(acceptor.ring.members, key):
             return None  # We no longer replicate this record, so it may be stale.
-        holders = get_holders(key, task.blob_id)
-        return ListedTask(
-            TaskName(manifest.cid, manifest.tag),
-            record.version,
-            manifest.reported_size,
-            manifest.created_at,
-            task.publisher,
-            len(holders),
-            tuple(holders[:MAX_LISTED_HOLDERS]),
-            manifest.kind,
-            manifest.digest,
-            dict(manifest.metadata).get("etag", "")[:MAX_LISTED_ETAG_BYTES],
-            manifest.retention,
-            manifest.upstream,
-            record.history[-1].version,
+        holders = get_holders(key, summary.blob_id, summary.piece_count)
+        return replace(
+            summary.row, copies=len(holders), holders=tuple(holders[:MAX_LISTED_HOLDERS])
         )
 
     def _merge_unsorted(self) -> None:
@@ -196,6 +202,36 @@ class NameTable:
         else:
             for entry in new:
                 insort(self._entries, entry)
+
+
+@lru_cache(_SUMMARY_CACHE_SIZE)
+def _summarize_encoded(value: bytes) -> _Summary | None:
+    record = decode_record(value)
+    return None if record is None else _summarize(record)
+
+
+def _summarize(record: TaskRecord) -> _Summary | None:
+    """Return None if the task is deleted."""
+    if record.manifest is None:
+        return None
+    manifest = record.manifest.manifest
+    row = ListedTask(
+        name=TaskName(manifest.cid, manifest.tag),
+        version=record.version,
+        size=manifest.reported_size,
+        created_at=manifest.created_at,
+        publisher=record.manifest.publisher,
+        copies=0,
+        holders=(),
+        kind=manifest.kind,
+        digest=manifest.digest,
+        etag=dict(manifest.metadata).get("etag", "")[:MAX_LISTED_ETAG_BYTES],
+        retention=manifest.retention,
+        upstream=manifest.upstream,
+        last_change=record.history[-1].version,
+    )
+    expires_at = inf if manifest.expires_at is None else manifest.expires_at
+    return _Summary(row, record.manifest.blob_id, manifest.piece_count, expires_at)
 
 
 def _estimate_row_size(task: ListedTask) -> int:

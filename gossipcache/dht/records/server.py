@@ -178,8 +178,8 @@ class RecordDependencies:
     permissions: WritePermissions
     on_invalid_signatures: Callable[[NodeId, int], None]
     """Called with a node and the number of invalid signatures that it sent."""
-    get_holders: Callable[[TaskId, BlobId], Sequence[NodeId]]
-    """Returns the nodes known to have a complete copy of a task's blob."""
+    get_holders: Callable[[TaskId, BlobId, int], Sequence[NodeId]]
+    """Returns the nodes known to have a complete copy of a task's blob of that many pieces."""
     on_changed: Callable[[TaskId], None]
     """Called when this replica accepts or copies a new version of a record."""
     on_reset: Callable[[], None]

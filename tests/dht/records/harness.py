@@ -89,7 +89,7 @@ class Node:
             on_invalid_signatures=lambda node, count: cluster.invalid_signatures.update(
                 {node: count}
             ),
-            get_holders=lambda _task_id, _blob_id: (),
+            get_holders=lambda _task_id, _blob_id, _piece_count: (),
             on_changed=lambda task_id: self.changed.append(task_id),
         )
         transport = LoopbackTransport(links, links.me)

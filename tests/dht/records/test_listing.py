@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 import trio
 from msgspec.structs import replace
@@ -9,6 +11,7 @@ from trio.testing import MockClock
 
 from gossipcache.dht.records import name_table
 from gossipcache.dht.records.server import REPAIR_INTERVAL_S
+from gossipcache.dht.records.task_record import decode_record
 from gossipcache.dht.records.wal import WriteAheadLog
 from gossipcache.errors import NotPermitted, TimedOut
 from gossipcache.model.ids import derive_task_id
@@ -47,6 +50,20 @@ async def publish(cluster: Cluster, *cids: str) -> None:
         [make_signed_manifest(cid, generation=version, publisher=node.identity) for cid in cids]
     )
     assert len(published) == len(cids)
+
+
+async def test_second_listing_decodes_only_the_records_that_have_changed(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with open_cluster(1) as cluster:
+        node = cluster.nodes[0]
+        await publish(cluster, "a", "b", "c")
+        await list_cids(node)
+        await publish(cluster, "d")
+        decode = Mock(wraps=decode_record)
+        monkeypatch.setattr(name_table, "decode_record", decode)
+        assert await list_cids(node) == ["a", "b", "c", "d"]
+        assert len({call.args for call in decode.call_args_list}) <= 1
 
 
 @pytest.mark.slow
