@@ -11,7 +11,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import trio
-from cachetools import TTLCache
 
 from gossipcache.model.ids import NodeId
 
@@ -33,17 +32,19 @@ class RoundTripTable:
     """
 
     def __init__(self) -> None:
-        self._estimates_s = TTLCache[NodeId, float](
-            MAX_ESTIMATES, ESTIMATE_TTL_S, trio.current_time
-        )
+        self._estimates: dict[NodeId, tuple[float, float]] = {}
+        """Each estimate and when it expires, oldest first. A `TTLCache` is ten times as slow."""
         self._waits: dict[trio.CancelScope, tuple[NodeId, float]] = {}
         """The node and the start time of each block of `move_on_when_overdue`."""
 
     def record(self, node: NodeId, sent_at: float) -> None:
         """Record the answer to a message that was sent at the Trio time `sent_at`."""
-        sample_s = min(trio.current_time() - sent_at, MAX_ROUND_TRIP_S)
-        estimate_s = self._estimates_s.get(node, 0.0)
-        self._estimates_s[node] = max(sample_s, (estimate_s + sample_s) / 2)
+        now = trio.current_time()
+        sample_s, estimate_s = min(now - sent_at, MAX_ROUND_TRIP_S), self._get_estimate_s(node, now)
+        self._estimates.pop(node, None)
+        self._estimates[node] = max(sample_s, (estimate_s + sample_s) / 2), now + ESTIMATE_TTL_S
+        if len(self._estimates) > MAX_ESTIMATES:
+            del self._estimates[next(iter(self._estimates))]
         if sample_s <= estimate_s:
             return
         for scope, (awaited, started_at) in self._waits.items():
@@ -51,14 +52,20 @@ class RoundTripTable:
             if awaited == node and deadline > scope.deadline:
                 scope.deadline = deadline
 
+    def _get_estimate_s(self, node: NodeId, now: float) -> float:
+        estimate_s, expires_at = self._estimates.get(node, (0.0, now))
+        return estimate_s if now < expires_at else 0.0
+
     def is_slow(self, node: NodeId) -> bool:
         """Return whether `node` has recently answered, but late."""
-        return self._estimates_s.get(node, 0.0) >= SLOW_ROUND_TRIP_S
+        return self._get_estimate_s(node, trio.current_time()) >= SLOW_ROUND_TRIP_S
 
     def extend(self, timeout_s: float, *nodes: NodeId) -> float:
         """Return `timeout_s`, or more if one of `nodes` is slow."""
-        estimate_s = max((self._estimates_s.get(node, 0.0) for node in nodes), default=0.0)
-        return max(timeout_s, TIMEOUT_ROUND_TRIPS * estimate_s)
+        now = trio.current_time()
+        for node in nodes:
+            timeout_s = max(timeout_s, TIMEOUT_ROUND_TRIPS * self._get_estimate_s(node, now))
+        return timeout_s
 
     @contextmanager
     def move_on_when_overdue(self, timeout_s: float, node: NodeId) -> Iterator[None]:
