@@ -177,3 +177,26 @@ async def test_no_commit_of_batch_succeeds_when_write_raises(
             nursery.start_soon(commit, 2)
     assert not scheduler.replica.registers
     assert scheduler.log.fault == fault
+
+
+async def test_commits_return_together_when_they_share_a_write(autojump_clock: MockClock) -> None:
+    """A pass of a busy event loop can take a second, so each must not need one of its own."""
+    scheduler = Scheduler(SimDisk())
+    await scheduler.start()
+    finished: list[int] = []
+
+    async def commit(number: int) -> None:
+        if number % 2:  # The others only read.
+            scheduler.promise(number)
+        await scheduler.log.commit()
+        finished.append(number)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(commit, 101)
+        await trio.sleep(0.5)
+        for number in range(100):
+            nursery.start_soon(commit, number)
+        await trio.sleep(1.5)
+        for _ in range(5):
+            await trio.lowlevel.checkpoint()
+        assert len(finished) == 101
