@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from glob import has_magic
 from typing import Any
 
 from fsspec.spec import AbstractFileSystem
@@ -26,6 +27,10 @@ class StrictFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has 
     def isdir(self, path: str) -> bool:
         """Return whether `path` is a directory, or raise if we cannot find out."""
         return self._find_type(path) == "directory"
+
+    def is_pattern(self, path: str) -> bool:
+        """Return whether `path` has wildcards other than `?tag=`, and is not an existing name."""
+        return has_magic(path.replace("?tag=", "")) and not self.exists(path)
 
     def _find_type(self, path: str, **options: Any) -> str | None:
         with suppress(FileNotFoundError):

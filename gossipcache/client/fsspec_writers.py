@@ -1,4 +1,4 @@
-"""The files that fsspec writes to, and the built-in errors that its callers expect."""
+"""The files that fsspec writes to."""
 
 from __future__ import annotations
 
@@ -6,27 +6,21 @@ import errno
 import gc
 import io
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 from weakref import ref
 
-from gossipcache.client.api import ControlClient, Upload
+from gossipcache.client.api import Upload
 from gossipcache.client.file import EntryWriter, find_text_wrappers
-from gossipcache.client.fsspec_paths import TAG_HINT
+from gossipcache.client.fsspec_errors import translate_write_errors
 from gossipcache.client.warnings import warning_handler
 from gossipcache.errors import (
     Conflict,
-    EntryNotFound,
-    GossipcacheError,
     Interrupted,
-    IsDirectory,
-    NoSpace,
-    NotPermitted,
-    use_basic_hints,
 )
 from gossipcache.model.results import ImportResult
-from gossipcache.requests import ResolveRequest, TaskQuery
+from gossipcache.requests import TaskQuery
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -147,47 +141,3 @@ def log_warnings(result: ImportResult) -> None:
     """Log problems such as missing copies, because fsspec's callers never see the result."""
     for warning in result.warnings:
         warning_handler.get()(warning)
-
-
-@contextmanager
-def translate_write_errors(connect: Callable[[], ControlClient], task: TaskQuery) -> Iterator[None]:
-    """Like `translate_errors`, but also for the refusal to replace a directory by a file."""
-    with translate_errors(task.cid):
-        try:
-            yield
-        except Conflict as error:
-            with suppress(GossipcacheError):
-                if connect().send(ResolveRequest(task)).kind == "tree":
-                    raise IsADirectoryError(errno.EISDIR, str(error), task.cid) from error
-            raise
-
-
-@contextmanager
-def translate_errors(path: str) -> Iterator[None]:
-    """Translate our errors to the `OSError` subclasses that libraries expect.
-
-    Timeouts and connection errors are left alone, because many libraries take any `OSError` for a
-    missing path.
-    """
-    try:
-        with use_basic_hints():
-            yield
-    except GossipcacheError as error:
-        translated = translate_error(error, path)
-        if translated is error:
-            raise
-        raise translated from error
-
-
-def translate_error(error: GossipcacheError, path: str) -> Exception:
-    """Return what `translate_errors` raises for `error`."""
-    if isinstance(error, EntryNotFound):
-        error.hint = f"run 'gossipcache ls' to list the names; {TAG_HINT}"
-        return FileNotFoundError(errno.ENOENT, str(error), path)
-    if isinstance(error, IsDirectory):
-        return IsADirectoryError(errno.EISDIR, str(error), path)
-    if isinstance(error, NotPermitted):
-        return PermissionError(errno.EACCES, str(error), path)
-    if isinstance(error, NoSpace):
-        return OSError(errno.ENOSPC, str(error), path)
-    return error
