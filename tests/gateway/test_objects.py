@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import cast
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
@@ -39,6 +39,16 @@ async def test_open_keeps_waiting_when_holder_lookup_times_out(autojump_clock: o
 async def test_open_fails_early_when_no_holder_is_reachable(autojump_clock: object) -> None:
     with pytest.raises(NodeUnreachable), trio.fail_after(2 * HOLDER_PROBE_DELAY_S):
         async with make_slow_store(NodeUnreachable("offline")).open(TaskQuery("a")):
+            pass
+
+
+async def test_open_fails_early_when_only_second_probe_finds_holder_lost(
+    autojump_clock: object,
+) -> None:
+    store = make_slow_store(TimedOut("unused"))
+    store.node.stat = AsyncMock(side_effect=[None, NodeUnreachable("offline")])  # type: ignore[method-assign]
+    with pytest.raises(NodeUnreachable):
+        async with store.open(TaskQuery("a")):
             pass
 
 

@@ -12,6 +12,8 @@ from gossipcache.system.concurrency import result_or_error, unwrap_single_error
 
 SHORT_PROBE_DELAY_S = 0.1
 """Long enough that a hit, and most small downloads, need no probe."""
+REPEAT_DELAYS_S = (2.0, 5.0)
+"""A probe can miss a holder that has just died, above all if that was a scheduler too."""
 
 
 @asynccontextmanager
@@ -26,11 +28,12 @@ async def probe_holders(
 
     async def probe() -> None:
         with scope:
-            await trio.sleep(delay_s)
-            # Other errors, such as a timeout, say nothing about the holders.
-            outcome = await result_or_error(stat)
-            if isinstance(outcome, NodeUnreachable):
-                raise outcome
+            for wait_s in (delay_s, *REPEAT_DELAYS_S):
+                await trio.sleep(wait_s)
+                # Other errors, such as a timeout, say nothing about the holders.
+                outcome = await result_or_error(stat)
+                if isinstance(outcome, NodeUnreachable):
+                    raise outcome
 
     try:
         async with trio.open_nursery() as nursery:
