@@ -69,6 +69,7 @@ from gossipcache.requests import (
     ClaimRequest,
     ContentRequest,
     FetchRequest,
+    FileRanges,
     HistoryRequest,
     ImportRequest,
     ListRequest,
@@ -385,11 +386,11 @@ class ControlClient:
             response.finish()
 
     def read_batch(
-        self, request: BatchReadRequest, names: Sequence[str]
-    ) -> Iterator[tuple[int, bytes | GossipcacheError]]:
-        """Yield the index of each name with its content or error, in the order of arrival."""
+        self, request: BatchReadRequest, files: Sequence[str | FileRanges]
+    ) -> Iterator[tuple[int, list[bytes] | GossipcacheError]]:
+        """Yield the index of each file with its ranges or its error, in the order of arrival."""
         request = msgspec.structs.replace(request, consistent=self._consistent)
-        body, parts = json.dumps(names).encode(), dict[int, list[bytes]]()
+        body, parts = msgspec.json.encode(files), dict[int, dict[int, list[bytes]]]()
         with closing(self._start(request, {"Content-Type": JSON_TYPE}, body)) as response:
             while (line := response.read_line()).entry is not None:
                 if line.error is not None:
@@ -397,9 +398,10 @@ class ControlClient:
                     error = line.error
                     yield line.entry, from_code(error.code, error.message, error.hint)
                     continue
-                parts.setdefault(line.entry, []).extend(response.iter_bytes(line.bytes or 0))
+                chunks = parts.setdefault(line.entry, {}).setdefault(line.range, [])
+                chunks += response.iter_bytes(line.bytes or 0)
                 if not line.more:
-                    yield line.entry, b"".join(parts.pop(line.entry))
+                    yield line.entry, list(map(b"".join, parts.pop(line.entry).values()))
             for warning in line.get_result()["warnings"]:
                 warning_handler.get()(warning)
             response.finish()
@@ -474,12 +476,17 @@ class ControlClient:
             options["grace_s"] = RESPONSE_GRACE_S
         if "{name}" in path:
             path = path.format(name=quote(parameters.pop("name"), safe=""))
-        try:
-            if method in ("POST", "PUT") and "Content-Type" not in headers:
-                return self._send_http(method, path, None, parameters, **options)
-            return self._send_http(method, path, parameters, content, headers, **options)
-        except GossipcacheError as error:
-            raise _explain_refusal(error) from error.__cause__
+        while True:
+            try:
+                if method in ("POST", "PUT") and "Content-Type" not in headers:
+                    return self._send_http(method, path, None, parameters, **options)
+                return self._send_http(method, path, parameters, content, headers, **options)
+            except GossipcacheError as error:
+                dispensable = parameters.keys() & request.dispensable
+                if not (dispensable and error.message.startswith(_UNKNOWN_REQUEST_MESSAGES)):
+                    raise _explain_refusal(error) from error.__cause__
+                for name in dispensable:
+                    del parameters[name]
 
     def _send_http(
         self,
@@ -593,6 +600,8 @@ class _Line(msgspec.Struct):
     error: _Failure | None = None
     entry: int | None = None
     """In the response to a batch, the index of the request."""
+    range: int = 0
+    """The index of the entry's range."""
     bytes: int | None = None
     """The length of the content that follows the line."""
     more: bool = False

@@ -11,8 +11,7 @@ from dataclasses import dataclass, field
 
 from cachetools import LRUCache
 
-from gossipcache.client.file import READ_BUFFER_BYTES, EntryFile
-from gossipcache.errors import Conflict
+from gossipcache.client.file import READ_BUFFER_BYTES, EntryFile, make_replaced_error
 from gossipcache.model.results import ContentResult, StatResult
 
 MAX_REMEMBERED_FOOTERS = 4096
@@ -26,9 +25,14 @@ _first_seen: ContextVar[dict[tuple[str, str], int] | None] = ContextVar("directo
 
 def note_directory(found: StatResult | ContentResult, tag: str) -> None:
     """Tell `require_same_directories` of a lookup that may have led into a directory entry."""
+    if found.path or found.kind == "tree":
+        note_version(found.name, tag, found.version)
+
+
+def note_version(directory: str, tag: str, version: int) -> None:
     seen = _first_seen.get()
-    if seen is not None and (found.path or found.kind == "tree"):
-        seen.setdefault((found.name, tag), found.version)
+    if seen is not None:
+        seen.setdefault((directory, tag), version)
 
 
 @contextmanager
@@ -42,7 +46,7 @@ def require_same_directories(stat: Callable[[str, str], StatResult]) -> Iterator
         _first_seen.reset(token)
     for (name, tag), version in seen.items():
         if stat(name, tag).version != version:
-            raise _make_replaced_error(name)
+            raise make_replaced_error(name)
 
 
 @dataclass(slots=True)
@@ -89,18 +93,18 @@ class ParquetFooters:
             if listing is not None and listing.version != found.version:
                 listing.footers[found.path] = _Footer(None, is_used=True)
 
-    def check_listed(self, member: StatResult, version: int, footer: _Footer) -> None:
+    def check_listed(self, member: ContentResult, tag: str, footer: _Footer) -> None:
         """Raise `Conflict` if the read of a directory would go on in another version of it."""
         with self._lock:
-            listing = self._listings.get((member.name, member.tag))
+            listing = self._listings.get((member.name, tag))
             if listing is None:
                 return
             earlier = listing.footers.get(member.path)
-            if version == listing.version:
+            if member.version == listing.version:
                 listing.footers[member.path] = footer
             elif earlier is None or not earlier.is_used:
-                del self._listings[member.name, member.tag]
-                raise _make_replaced_error(member.name)
+                del self._listings[member.name, tag]
+                raise make_replaced_error(member.name)
 
     def add(self, path: str, thread: int, footer: _Footer) -> None:
         with self._lock:
@@ -119,7 +123,6 @@ class FooterCheckingReader(io.BufferedReader):
     """A file that raises `Conflict` rather than give rows for the footer of another version.
 
     Args:
-        found: What the path has led to.
         may_reuse_footer: Whether the caller seems to be pyarrow, whose datasets use a footer for
             any number of scans. Others are held to a footer only until its rows have been read.
     """
@@ -128,7 +131,7 @@ class FooterCheckingReader(io.BufferedReader):
         self,
         file: EntryFile,
         path: str,
-        found: StatResult,
+        tag: str,
         footers: ParquetFooters,
         *,
         may_reuse_footer: bool,
@@ -136,7 +139,7 @@ class FooterCheckingReader(io.BufferedReader):
         super().__init__(file, READ_BUFFER_BYTES)
         self.size = file.size
         self._blob_id, self._path, self._footers = file.blob_id, path, footers
-        self._found, self._version = found, file.version
+        self._found, self._tag = file.found, tag
         self._thread = threading.get_ident()  # Other threads may do the reading.
         self._may_reuse_footer, self._last_end = may_reuse_footer, 0
         self._footer = footers.find(path, self._thread)
@@ -153,19 +156,13 @@ class FooterCheckingReader(io.BufferedReader):
             self._footer = _Footer(self._blob_id, is_used=has_rows)
             self._footers.add(self._path, self._thread, self._footer)
             if self._may_reuse_footer and self._found.path:
-                self._footers.check_listed(self._found, self._version, self._footer)
+                self._footers.check_listed(self._found, self._tag, self._footer)
         elif footer is not None and footer.blob_id == self._blob_id:
             footer.is_used |= start + len(data) < self.size - _TRAILER_BYTES
         elif start == 0:
             self._footer = None
         elif footer is not None and not (reaches_end and size in (None, -1)):
             footer.is_used = True  # Only pyarrow's datasets are held to it again.
-            raise _make_replaced_error(self._path)
+            raise make_replaced_error(self._path)
         self._last_end = start + len(data)
         return data
-
-
-def _make_replaced_error(name: str) -> Conflict:
-    return Conflict(
-        f"cannot read {name!r}: it was replaced during the read", "read it again from its start"
-    )

@@ -199,6 +199,7 @@ class Node:
     import_bytes = _delegate_timed("import", lambda services: services.importer.import_bytes)
     rollback = _delegate_timed("rollback", lambda services: services.copier.rollback)
     stat = _delegate_timed("stat", lambda services: services.inspector.stat_path)
+    look_up = _delegate_timed("stat", lambda services: services.inspector.look_up)
     history = _delegate_timed("history", lambda services: services.inspector.history)
     list_cluster_tasks = _delegate_timed(
         "list", lambda services: services.inspector.list_cluster_tasks

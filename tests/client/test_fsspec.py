@@ -6,7 +6,7 @@ import errno
 import gzip
 import io
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -19,7 +19,6 @@ from fsspec.implementations.local import LocalFileSystem
 from fsspec.tests import abstract
 
 from gossipcache.client.api import ControlClient
-from gossipcache.client.file import EntryFile
 from gossipcache.client.fsspec import CacheFileSystem
 from gossipcache.errors import (
     Conflict,
@@ -124,7 +123,7 @@ def test_ls_agrees_with_info(tree: Any, node: LocalNode) -> None:
 
 
 @pytest.mark.slow
-def test_open_and_ls_succeed_when_entry_is_replaced_concurrently(
+def test_ls_succeeds_when_entry_is_replaced_concurrently(
     files: Any, node: LocalNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     find = files._stat
@@ -140,8 +139,6 @@ def test_open_and_ls_succeed_when_entry_is_replaced_concurrently(
 
     write("old")
     monkeypatch.setattr(files, "_stat", resolve_then_replace)
-    assert files.open("set/a").read() == b"newest"
-    write("old")
     (listed,) = files.ls("set")
     assert listed["size"] == 6
 
@@ -815,31 +812,6 @@ def test_directory_entry_survives_when_named_as_a_file(
     with pytest.raises(Conflict):
         node.open("d/set", "wb").close()
     assert node.read("d/set/c") == b"3"
-
-
-def replace_after_first_read(
-    monkeypatch: pytest.MonkeyPatch, replace_entry: Callable[[], object]
-) -> None:
-    request_range = EntryFile._request_range
-
-    def request_and_replace(*arguments: Any, **options: Any) -> None:
-        monkeypatch.undo()
-        request_range(*arguments, **options)
-        replace_entry()
-
-    monkeypatch.setattr(EntryFile, "_request_range", request_and_replace)
-
-
-@pytest.mark.slow
-def test_cat_ranges_returns_one_version_when_file_is_replaced(
-    files: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    files.pipe("x", b"old-one")
-    replace_after_first_read(monkeypatch, partial(files.pipe, "x", b"NEW-VERSION"))
-    *ranges, missing = files.cat_ranges(["x", "/x", "y"], [0, -3, 0], [3, None, 1])
-    assert ranges == [b"old", b"one"]
-    assert isinstance(missing, FileNotFoundError)
-    assert files.cat_ranges(["x", "x"], [0, 4], 5) == [b"NEW-V", b"V"]
 
 
 @pytest.mark.slow

@@ -11,18 +11,23 @@ from unittest.mock import AsyncMock
 import pytest
 import trio
 
-from gossipcache import AsyncCache, Cache
+from gossipcache import AsyncCache, Cache, requests
 from gossipcache.client.fsspec import CacheFileSystem
+from gossipcache.daemon import api
 from gossipcache.errors import (
     EntryNotFound,
     IntegrityError,
     IsDirectory,
     NodeUnreachable,
     PartialFailure,
+    QuorumLost,
     UsageError,
 )
 from gossipcache.node.commands import read_batch
+from gossipcache.node.commands.read import TaskReader
+from gossipcache.requests import BatchReadRequest, OverviewRequest, Request
 from gossipcache.testing import cluster
+from tests.e2e.cluster import wait_until
 from tests.embedded import EmbeddedDaemon
 from tests.fakes.nesting import allow_nested_names
 
@@ -182,3 +187,159 @@ def test_fsspec_finds_a_folder_with_one_page_of_its_names(
     assert CacheFileSystem(str(daemon.home.path)).isdir("folder")
 
     assert pages.call_count == 1
+
+
+def test_fsspec_opens_and_gets_without_waiting_for_dead_holder(tmp_path: Path) -> None:
+    with cluster(3) as (holder, reader, _):
+        holder.import_file(write_files(tmp_path / "set", FILES))
+        holder.import_bytes(FILES["large"], "large")
+        holder.kill()
+        files, started_at = CacheFileSystem(str(reader.home), start=False), time.monotonic()
+
+        assert reader.exists("large")
+        with pytest.raises(NodeUnreachable):
+            reader.exists("set/small")
+        for path in ("large", "set/small"):
+            with pytest.raises(NodeUnreachable):
+                files.open(path).read()
+            with pytest.raises(NodeUnreachable):
+                files.get_file(path, str(tmp_path / "output"))
+
+        assert time.monotonic() - started_at < 30, "an export would wait 45 s for each"
+
+
+def test_path_that_directory_lacks_is_not_called_absent_without_quorum(tmp_path: Path) -> None:
+    with cluster(3) as (survivor, *others):
+        survivor.import_file(write_files(tmp_path / "set", FILES))
+        wait_until(lambda: len(survivor.stat("set").replicas) == 2, "all keep records")
+        for node in others:
+            node.kill()
+        wait_until(lambda: bool(survivor.client.send(OverviewRequest()).degraded), "a loss is seen")
+
+        assert survivor.exists("set/small")
+        with pytest.raises(QuorumLost):
+            survivor.exists("set/missing")
+        with pytest.raises(PartialFailure) as caught:
+            survivor.read_many(["set/missing"])
+        assert isinstance(caught.value.outcomes[0], QuorumLost)
+
+
+def log_requests(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Return a list that gets the last part of the path of each request to the control API."""
+    paths, find_route = list[str](), api._find_route
+
+    def record(request: Any) -> Any:
+        paths.append(request.path[-1])
+        return find_route(request)
+
+    monkeypatch.setattr(api, "_find_route", record)
+    return paths
+
+
+@pytest.mark.parametrize("name", ["single", "set/small"])
+def test_lookups_read_records_once_and_ask_for_no_holders(
+    daemon: EmbeddedDaemon, cache: Cache, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    cache.import_file(write_files(tmp_path / "set", FILES))
+    cache.import_bytes(FILES["small"], "single")
+    files, services = CacheFileSystem(str(daemon.home.path)), daemon.node.services
+    reads = AsyncMock(wraps=services.resolver.reconciler.apply_and_replay)
+    holders = AsyncMock(wraps=services.scheduler_client.find_holders)
+    monkeypatch.setattr(services.resolver.reconciler, "apply_and_replay", reads)
+    monkeypatch.setattr(services.scheduler_client, "find_holders", holders)
+
+    for look_up in (cache.exists, files.exists, files.isfile, files.info, files.open):
+        reads.reset_mock()
+        assert look_up(name)
+        assert reads.call_count <= 1
+
+    assert not holders.called
+    assert files.info(name)["size"] == SIZES["small"]
+
+
+def test_fsspec_takes_one_request_to_open_a_file_or_get_a_directory(
+    daemon: EmbeddedDaemon, cache: Cache, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cache.import_file(write_files(tmp_path / "set", FILES))
+    files, paths = CacheFileSystem(str(daemon.home.path)), log_requests(monkeypatch)
+
+    files.open("set/small").close()
+    files.get_file("set/sub", str(tmp_path / "output"))
+
+    assert paths == ["content", "resolve"]
+    assert (tmp_path / "output").is_dir()
+
+
+BOUNDS = [(None, None), (5, 9_000), (-7, None), (0, -1), (9, 3), (2**40, None), (4, 4)]
+
+
+def check_ranges(files: CacheFileSystem) -> None:
+    names = [f"{top}/{path}" for path in FILES for top in ("set", "folder")]
+    rows = [(name, *bounds) for bounds in BOUNDS for name in (*names, "missing", "set/sub")]
+    paths, starts, ends = (list[Any](column) for column in zip(*rows, strict=True))
+    for (name, start, end), result in zip(rows, files.cat_ranges(paths, starts, ends), strict=True):
+        if name in names:
+            assert result == FILES[name.partition("/")[2]][start:end], (name, start, end)
+        else:
+            assert type(result) is (FileNotFoundError if name == "missing" else IsADirectoryError)
+
+
+@pytest.fixture
+def published(cache: Cache, tmp_path: Path) -> None:
+    cache.import_file(write_files(tmp_path / "set", FILES))
+    cache.import_files((tmp_path / "set" / path, f"folder/{path}") for path in FILES)
+
+
+@pytest.mark.usefixtures("published")
+def test_cat_ranges_takes_one_request_when_cold_and_warm(
+    daemon: EmbeddedDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    peer = daemon.add_peer()
+    paths = log_requests(monkeypatch)
+    for node in (peer, peer, daemon):
+        check_ranges(CacheFileSystem(str(node.home.path)))
+    assert paths == ["reads"] * 3
+    with pytest.raises(FileNotFoundError):
+        CacheFileSystem(str(peer.home.path)).cat_ranges(["missing"], 0, 1, on_error="raise")
+
+
+def test_cat_ranges_returns_one_version_when_file_is_replaced(
+    daemon: EmbeddedDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    daemon.put("x", b"old" + FILES["large"] + b"one")
+    files, iter_chunks = CacheFileSystem(str(daemon.home.path)), TaskReader.iter_chunks
+
+    async def read_and_replace(*arguments: Any) -> Any:
+        monkeypatch.undo()
+        async for chunk in iter_chunks(*arguments):
+            yield chunk
+        await trio.to_thread.run_sync(daemon.put, "x", b"NEW-VERSION")
+
+    monkeypatch.setattr(TaskReader, "iter_chunks", read_and_replace)
+    *ranges, missing = files.cat_ranges(["x", "/x", "y"], [0, -3, 0], [3, None, 1])
+    assert ranges == [b"old", b"one"]
+    assert isinstance(missing, FileNotFoundError)
+    assert files.cat_ranges(["x", "x"], [0, 4], 5) == [b"NEW-V", b"V"]
+
+
+@pytest.mark.usefixtures("published")
+def test_reads_work_when_node_is_of_older_release(
+    daemon: EmbeddedDaemon, cache: Cache, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    find_parents = requests._find_parameter_parents
+
+    def find_old_parents(request_type: type[Request[Any]]) -> dict[str, str]:
+        added = ("holders", "fails_fast", "only_if_file")
+        return {key: item for key, item in find_parents(request_type).items() if key not in added}
+
+    monkeypatch.setattr(requests, "_find_parameter_parents", find_old_parents)
+    monkeypatch.delitem(api._REQUEST_TYPES, BatchReadRequest.route)
+    files = CacheFileSystem(str(daemon.home.path))
+
+    check_ranges(files)
+    assert (cache.exists("set/small"), cache.exists("missing")) == (True, False)
+    assert cache.read_many(["set/small", "folder/empty"]) == (FILES["small"], b"")
+    assert files.cat_file("set/small") == files.open("set/small").read() == FILES["small"]
+    files.get_file("set/small", str(tmp_path / "output"))
+    with pytest.raises(IsADirectoryError):
+        files.cat_file("set")

@@ -52,7 +52,7 @@ class StubObjects(ObjectStore):
 
     @asynccontextmanager
     async def open(
-        self, query: TaskQuery, path: str | None = None, **_options: bool
+        self, query: TaskQuery, path: str | None = None, **_options: object
     ) -> AsyncIterator[Any]:
         self.open_counts[query.cid] += 1
         files = [DirectoryFile(path, 1) for path in sorted(self._names[query.cid] or ())]

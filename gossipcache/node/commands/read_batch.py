@@ -14,20 +14,25 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import aclosing, asynccontextmanager, nullcontext, suppress
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterable,
+    Mapping,
+    Sequence,
+)
+from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, field
-from functools import partial
 from typing import NamedTuple
 
 import trio
-from msgspec.structs import replace
 
 from gossipcache.errors import Conflict, GossipcacheError, normalize_error
 from gossipcache.model.ids import TaskId, list_parent_names
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
 from gossipcache.node.commands.export import Exporter
-from gossipcache.node.commands.holder_probe import SHORT_PROBE_DELAY_S, probe_holders
 from gossipcache.node.commands.read import ReaderFactory, TaskReader
 from gossipcache.node.commands.stat import Inspector
 from gossipcache.node.names.indexes import select_blob
@@ -43,6 +48,7 @@ MAX_GROUP_BYTES = 8 * 2**20
 """How much of a cached directory is read in one thread switch, and held in memory."""
 MAX_CONCURRENT_READS = 8
 MIN_TIMEOUT_S = 0.001
+_WHOLE_FILE = (slice(None),)
 
 
 class Chunk(NamedTuple):
@@ -51,6 +57,8 @@ class Chunk(NamedTuple):
     position: int
     content: Buffer | GossipcacheError
     is_last: bool = True
+    range_index: int = 0
+    """Each range of the file has at least one chunk, and they come in order."""
 
 
 Deliver = Callable[[Sequence[Chunk]], Awaitable[None]]
@@ -69,14 +77,18 @@ class BatchReader:
     async def read_many(
         self,
         queries: Sequence[TaskQuery],
+        ranges: Mapping[int, Sequence[slice]],
         deliver: Deliver,
         *,
         fails_fast: bool = False,
         timeout_s: float | None = None,
     ) -> None:
-        """Deliver the content or the error of each query. See `ContentRequest.fails_fast`."""
+        """Deliver the content or the error of each query. See `ContentRequest.fails_fast`.
+
+        `ranges` has the wanted parts of those files that are not wanted whole, by position.
+        """
         deadline = trio.current_time() + (timeout_s or math.inf)
-        batch = _Batch(self, queries, deliver, fails_fast, deadline)
+        batch = _Batch(self, queries, ranges, deliver, fails_fast=fails_fast, deadline=deadline)
         for start in range(0, len(queries), SLICE_NAMES):
             await batch.read_slice(range(start, min(start + SLICE_NAMES, len(queries))))
 
@@ -87,6 +99,7 @@ class _Batch:
 
     services: BatchReader
     queries: Sequence[TaskQuery]
+    ranges: Mapping[int, Sequence[slice]]
     deliver: Deliver
     fails_fast: bool
     deadline: float
@@ -115,6 +128,20 @@ class _Batch:
         if chunks:
             await self.deliver(chunks)
 
+    async def _send_files(self, files: Iterable[tuple[int, bytes]]) -> None:
+        """Deliver the ranges of files that are in memory. They can add up to any size."""
+        chunks, size_bytes = list[Chunk](), 0
+        for position, data in files:
+            ranges = self.ranges.get(position, _WHOLE_FILE)
+            for index, part in enumerate(ranges):
+                content = data[part]
+                chunks.append(Chunk(position, content, index == len(ranges) - 1, index))
+                size_bytes += len(content)
+                if size_bytes >= MAX_GROUP_BYTES:
+                    await self._send(chunks)
+                    chunks, size_bytes = [], 0
+        await self._send(chunks)
+
     async def _read_small_entries(self) -> None:
         is_member = self.services.resolver.is_in_known_directory
         positions = [item for item in self._pending if not is_member(self.queries[item])]
@@ -125,7 +152,7 @@ class _Batch:
         with suppress(GossipcacheError), trio.move_on_after(self._remaining_s / 2):
             fetches = [FetchRequest(self.queries[position]) for position in positions]
             found = await self.services.exporter.export_inline(fetches)
-        await self._send([Chunk(positions[index], data) for index, (data, _) in found.items()])
+        await self._send_files((positions[index], data) for index, (data, _) in found.items())
 
     async def _group_by_directory(self) -> dict[TaskId, list[int]]:
         paths = {}
@@ -153,12 +180,13 @@ class _Batch:
         return members
 
     @asynccontextmanager
-    async def _open(self, query: TaskQuery, path: str | None = None) -> AsyncIterator[TaskReader]:
-        stat = partial(self.services.inspector.stat_path, replace(query, blob_id=None))
+    async def _open(
+        self, query: TaskQuery, resolved: SignedManifest | None = None
+    ) -> AsyncIterator[TaskReader]:
         async with (
-            probe_holders(stat, SHORT_PROBE_DELAY_S) if self.fails_fast else nullcontext(),
+            self.services.inspector.guard_read(query, is_needed=self.fails_fast),
             self.services.readers.open_reader(
-                query, path=path, prefetch=False, timeout_s=self._remaining_s
+                query, resolved=resolved, prefetch=False, timeout_s=self._remaining_s
             ) as reader,
         ):
             yield reader
@@ -174,16 +202,19 @@ class _Batch:
         except (GossipcacheError, OSError) as error:
             failed = [position for position in positions if position in self._pending]
             await self._send([Chunk(position, normalize_error(error)) for position in failed])
-        for position, path in paths.items():
-            if position in self._pending:  # It is missing, or a subdirectory.
-                await self._read_alone(position, select_blob(signed), path)
+        await for_each_concurrent(  # These are missing, subdirectories, or wanted in part.
+            [position for position in positions if position in self._pending],
+            lambda position: self._read_alone(position, signed),
+            limit=MAX_CONCURRENT_READS,
+        )
 
     async def _read_members(
         self, reader: TaskReader, files: Sequence[tuple[int, TaskByteRange]]
     ) -> None:
         if reader.is_cached:
             await self._read_cached_members(reader, files)
-        remaining = [(position, file) for position, file in files if position in self._pending]
+        whole = [(position, file) for position, file in files if position not in self.ranges]
+        remaining = [(position, file) for position, file in whole if position in self._pending]
         for _, file in remaining:  # The pieces arrive while we read the first ones.
             reader.blob.want_range(file, file)
         for position, file in remaining:
@@ -201,18 +232,17 @@ class _Batch:
         for group in groups.values():
             contents = await reader.blob.read_members(list(group.values()))
             pairs = zip(group, contents, strict=True)
-            await self._send(
-                [Chunk(position, data) for position, data in pairs if data is not None]
-            )
+            await self._send_files((position, data) for position, data in pairs if data is not None)
 
-    async def _read_alone(
-        self, position: int, query: TaskQuery | None = None, path: str | None = None
-    ) -> None:
+    async def _read_alone(self, position: int, directory: SignedManifest | None = None) -> None:
         try:
-            async with self._open(query or self.queries[position], path) as reader:
+            async with self._open(self.queries[position], directory) as reader:
                 reader.check_is_file()
                 self._check_same_version(reader)
-                await self._stream(position, reader.iter_chunks(), reader.size)
+                for index, part in enumerate(self.ranges.get(position, _WHOLE_FILE)):
+                    start, stop, _step = part.indices(reader.size)
+                    size = max(0, stop - start)
+                    await self._stream(position, reader.iter_chunks(start, stop), size, index)
         except (GossipcacheError, OSError) as error:
             if position in self._pending:
                 await self._send([Chunk(position, normalize_error(error))])
@@ -226,11 +256,14 @@ class _Batch:
             name = first.manifest.display_name
             raise Conflict(f"cannot read {name}: it was replaced during the read", "read it again")
 
-    async def _stream(self, position: int, chunks: AsyncGenerator[Buffer, None], size: int) -> None:
-        """Deliver a file. A reader withholds the last chunk until the file has been verified."""
+    async def _stream(
+        self, position: int, chunks: AsyncGenerator[Buffer, None], size: int, index: int = 0
+    ) -> None:
+        """Deliver a range. A reader withholds a file's last chunk until it has been verified."""
+        is_last_range = index == len(self.ranges.get(position, _WHOLE_FILE)) - 1
         if not size:
-            await self._send([Chunk(position, b"")])
+            await self._send([Chunk(position, b"", is_last_range, index)])
         async with aclosing(chunks):
             async for chunk in chunks:
                 size -= len(chunk)
-                await self._send([Chunk(position, chunk, is_last=not size)])
+                await self._send([Chunk(position, chunk, is_last_range and not size, index)])
