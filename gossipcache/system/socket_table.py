@@ -57,6 +57,12 @@ async def find_socket_owner(local: Address, remote: Address) -> int | None:
     return await _find_owner(_Query("tcp", _ESTABLISHED, local, remote))
 
 
+async def find_socket_inode(local: Address, remote: Address) -> int | None:
+    """Return the inode of the socket that `find_socket_owner` looks for, or None."""
+    row = await _find_row(_Query("tcp", _ESTABLISHED, local, remote))
+    return row.inode if row and row.inode else None
+
+
 async def find_server_owner(server: Address, client: Address) -> int | None:
     """Return the uid behind `server`, to which `client` has connected, or None if it is unknown."""
     # A connection has no owner until it is accepted. One that still waits after we have looked at

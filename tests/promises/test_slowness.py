@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import http.client
 import os
+import subprocess
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -41,6 +43,7 @@ from sim.faults.injection.injector import FaultInjector
 from sim.faults.process import Pause
 from sim.network.impairment import Impairment
 from sim.scenarios.slowness import FILE_BYTES, delay_uplink, run_each_command
+from tests.e2e.cluster import wait_until
 from tests.embedded import EmbeddedDaemon, read_metrics
 from tests.gateway.conftest import GatewayClient
 from tests.node.harness import run_in_cluster
@@ -292,3 +295,38 @@ def test_gateway_serves_every_request_when_500_connections_ask_at_once(tmp_path:
             while "gossipcache_requests_waiting 0.0" in read_metrics(Home(reader.home)):
                 assert not all(result.done() for result in results), "no request was queued"
             assert all(result.result() for result in results)
+
+
+GATEWAY_BURST = r"""
+import socket, sys
+sockets = [socket.create_connection(sys.argv[1].split(":")) for _ in range(int(sys.argv[2]))]
+for one in sockets:
+    one.sendall(b"HEAD /cache/cached HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")
+    one.recv(4096)
+for one in sockets:
+    one.sendall(b"GET /cache/large HTTP/1.1\r\nHost: 127.0.0.1\r\nRange: bytes=-1000\r\n\r\n")
+sys.stdin.read()
+"""
+
+
+@pytest.mark.slow
+def test_gateway_serves_another_process_before_a_long_queue_has_ended() -> None:
+    count = 400
+    settings = {"gateway.listen": "127.0.0.1:0", "transfer.upload_rate": "16KiB/s"}
+    with cluster(2, settings) as (holder, reader):
+        holder.import_bytes(os.urandom(32 * 2**20), "large")
+        reader.import_bytes(b"small", "cached")
+        address = GatewayClient(reader).address
+
+        def count_waiting() -> float:
+            name = "gossipcache_requests_waiting "
+            lines = read_metrics(Home(reader.home))
+            return next(float(line.removeprefix(name)) for line in lines if line.startswith(name))
+
+        command = [sys.executable, "-c", GATEWAY_BURST, address, str(count)]
+        with subprocess.Popen(command, stdin=subprocess.PIPE):
+            wait_until(lambda: count_waiting() > count / 2, "the requests are queued")
+            with closing(http.client.HTTPConnection(address)) as client:
+                client.request("GET", "/cache/cached")
+                assert client.getresponse().read() == b"small"
+            assert count_waiting() > 0
