@@ -115,6 +115,11 @@ class OutputComparison:
         self.reserved |= dict.fromkeys((*new, *existing))
         self.replacing |= existing
 
+    def add_existing_dir(self, parts: PathParts) -> None:
+        """Note a directory in which `stat_names` has found a file, and so also its parents."""
+        for length in range(1, len(parts) + 1):
+            self.existing_dirs[parts[:length]] = None
+
     def check_overwrite(self) -> None:
         """Raise `Conflict` if a file that was not kept is in the way, and may not be replaced."""
         if self.replacing and not self.options.overwrite:

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
+from unittest.mock import Mock
 
 import pytest
 
@@ -117,6 +118,24 @@ def train(weights: Path) -> None:
         data[::512] = os.urandom(DATA_BYTES // 512)
         file.seek(0)
         file.write(data)
+
+
+def test_update_stats_each_unchanged_directory_once(
+    nodes: list[Node], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """That is in the search for leftovers. Having opened it later proves that it still exists."""
+    node, tree, output = nodes[0], tmp_path / "tree", tmp_path / "output"
+    for number in range(20):
+        (tree / f"package-{number}").mkdir(parents=True)
+        random_file(tree / f"package-{number}" / "module", 2**16)
+    node.import_file(tree, "tree")
+    node.export("tree", output)
+    time.sleep(CLOCK_TICK_NS / 10**9)  # The next export remembers the files that were too young.
+    node.export("tree", output)
+    stat = Mock(wraps=os.stat)
+    monkeypatch.setattr(os, "stat", stat)
+    node.export("tree", output, overwrite=True)
+    assert [call.args[0] for call in stat.call_args_list].count("package-7") == 1
 
 
 @pytest.mark.parametrize("nodes", [WITHOUT_PATCHES], indirect=True, ids=["fast link"])
