@@ -12,5 +12,6 @@ implementation, from the top down:
 - `rpc`: requests, responses, notifications and keepalive.
 - `connection`: the handshake, and piece channels.
 - `websocket`, `frames`: WebSocket framing and its limits.
-- `tls`, `aead_stream`, `datagram_crypto`: encryption of RPCs, pieces and gossip datagrams.
+- `tls`: mutual authentication.
+- `tls_stream`, `aead_stream`, `datagram_crypto`: encryption of RPCs, pieces and gossip datagrams.
 """
