@@ -45,6 +45,13 @@ class Outline(Struct, frozen=True, kw_only=True):
     shares_disk: bool
     """Whether the cache is on the disk of the output."""
 
+    def list_uncached_pieces(self) -> list[int]:
+        """Return the pieces that `cached_pieces` lacks, in ascending order."""
+        # `PieceSet` would make a client import the messages between nodes, and so NaCl.
+        count = self.blob.piece_count
+        cached = self.cached_pieces.ljust(-(-count // 8), b"\0")
+        return [index for index in range(count) if not cached[index // 8] >> index % 8 & 1]
+
     @property
     def is_inner_file(self) -> bool:
         """Whether a path selects a single file of a directory."""
