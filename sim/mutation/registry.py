@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from sim.mutation.membership import MEMBERSHIP_MUTANTS
 from sim.mutation.mutant import Mutant
+from sim.mutation.read_leases import READ_LEASE_MUTANTS
 from sim.mutation.records import RECORD_MUTANTS
 from sim.mutation.regressions import REGRESSION_MUTANTS
 from sim.mutation.replays import REPLAY_MUTANTS
@@ -20,6 +21,7 @@ MUTANTS: dict[str, Mutant] = {
         REGRESSION_MUTANTS,
         RING_MUTANTS,
         RECORD_MUTANTS,
+        READ_LEASE_MUTANTS,
         REPLAY_MUTANTS,
         SCHEDULER_MUTANTS,
         TRANSFER_MUTANTS,

@@ -629,12 +629,13 @@ class RecordServer:
     # Read leases
 
     async def _handle_lease(self, peer: Peer, message: ReadLeaseRequest) -> ReadLeaseResponse:
+        lessee = Lessee(peer.node_id, message.process)
+        await self._grantor.probe_if_silent(lessee)
         await self._update_names()
         self._check_can_vote()
         ring = self.acceptor.ring
         if self.me not in ring.members or not self.acceptor.state.is_ready or self.is_degraded:
             raise NotReady("cannot grant a lease: the scheduler cannot vouch for its records")
-        lessee = Lessee(peer.node_id, message.process)
         response = ReadLeaseResponse(
             grant_id=self._grantor.grant(lessee, message.folder, ring.ring_id),
             ring=ring,

@@ -51,7 +51,10 @@ class ReadLeaseResponse(Message, frozen=True, kw_only=True, tag="folder_leased")
 
 
 class RecallLeaseRequest(Message, frozen=True, kw_only=True, tag="recall_lease"):
-    """A request to give up a lease. Only the process that has asked for it may confirm."""
+    """A request to give up a lease. Only the process that has asked for it may confirm.
+
+    An empty `folder` only tests whether a node that has missed a recall can be reached again.
+    """
 
     folder: Cid
     process: Nonce

@@ -10,7 +10,7 @@ from math import inf
 from typing import NamedTuple
 
 import trio
-from cachetools import TTLCache
+from cachetools import FIFOCache, TTLCache
 
 from gossipcache.errors import Busy, GossipcacheError
 from gossipcache.model.ids import NodeId, list_parent_names
@@ -29,8 +29,7 @@ EXPIRED_GRANT_TTL_S = 3600.0
 """How long an expired grant can be renewed, so that its holder keeps what it knows."""
 FOLDER_PAUSE_S = 2 * READ_LEASE_S
 """A folder gets no grant for this long after a recall, so that few of its writes pay for one."""
-SILENT_HOLDER_PAUSE_S = 60.0
-"""A node gets no grant for this long after it has let a write wait."""
+RECALL_RETRY_INTERVAL_S = 0.15
 
 RingId = tuple[int, int]
 
@@ -66,9 +65,8 @@ class LeaseGrantor:
         self._by_folder: dict[str, dict[Lessee, Grant]] = {}
         self._by_expiry: OrderedDict[Grant, None] = OrderedDict()
         self._paused_folders = TTLCache[str, None](MAX_GRANTS, FOLDER_PAUSE_S, trio.current_time)
-        self._paused_nodes = TTLCache[NodeId, None](
-            MAX_GRANTS, SILENT_HOLDER_PAUSE_S, trio.current_time
-        )
+        self._silent_nodes = FIFOCache[NodeId, None](MAX_GRANTS)
+        """The nodes that have let a write wait, and have not confirmed a recall since."""
         self._forgotten_until = -inf
         self._bound_until = -inf
 
@@ -88,6 +86,14 @@ class LeaseGrantor:
         if trio.current_time() < self._forgotten_until:
             await trio.sleep_until(self._forgotten_until)
 
+    async def probe_if_silent(self, lessee: Lessee) -> None:
+        """Find out whether a node that has missed a recall can hear one again."""
+        if lessee.node not in self._silent_nodes:
+            return
+        with trio.move_on_after(READ_LEASE_S):
+            if await self._ask_to_return(lessee, folder=""):
+                self._silent_nodes.pop(lessee.node, None)
+
     def grant(self, lessee: Lessee, folder: str, ring_id: RingId) -> bytes:
         """Grant or renew a lease, and return the ID of the grant. Raises `Busy`."""
         if ring_id != self._ring_id:
@@ -95,7 +101,9 @@ class LeaseGrantor:
             if self:
                 raise Busy("cannot grant a lease: those of the previous ring are in force")
             self._ring_id = ring_id
-        if folder in self._paused_folders or lessee.node in self._paused_nodes:
+        if lessee.node in self._silent_nodes:
+            raise Busy("cannot grant a lease: the node does not confirm recalls")
+        if folder in self._paused_folders:
             raise Busy("cannot grant a lease: one was recalled a moment ago")
         grant = self._by_folder.get(folder, {}).get(lessee) or self._add_grant(lessee, folder)
         if grant.is_recalled:
@@ -137,22 +145,24 @@ class LeaseGrantor:
 
     async def _recall_one(self, grant: Grant) -> None:
         with trio.move_on_at(grant.expires_at) as wait:
-            # A failure proves nothing: the holder may be alive behind a broken connection.
-            while grant in self._by_expiry and not await self._ask_to_return(grant):  # noqa: ASYNC110
-                await trio.sleep(READ_LEASE_S / 10)
+            while grant in self._by_expiry:
+                if await self._ask_to_return(grant.lessee, grant.folder):
+                    break
+                # A failure proves nothing: the holder may be alive behind a broken connection.
+                await trio.sleep(RECALL_RETRY_INTERVAL_S)
         if grant not in self._by_expiry:
             return  # A concurrent write has recalled it.
         self._remove(grant)
         if wait.cancelled_caught:
-            self._paused_nodes[grant.lessee.node] = None
+            self._silent_nodes[grant.lessee.node] = None
             self._metrics.read_leases_waited_out.inc()
         else:
             self._metrics.read_leases_returned.inc()
 
-    async def _ask_to_return(self, grant: Grant) -> bool:
-        request = RecallLeaseRequest(folder=grant.folder, process=grant.lessee.process)
+    async def _ask_to_return(self, lessee: Lessee, folder: str) -> bool:
+        request = RecallLeaseRequest(folder=folder, process=lessee.process)
         with suppress(GossipcacheError):
-            await self._rpc.request(grant.lessee.node, request, RecallLeaseResponse, inf)
+            await self._rpc.request(lessee.node, request, RecallLeaseResponse, inf)
             return True
         return False
 

@@ -1,0 +1,52 @@
+"""Read leases between real processes."""
+
+import time
+
+import pytest
+
+from gossipcache import Cache
+from tests.e2e.cluster import create_cluster, wait_until
+
+pytestmark = pytest.mark.slow
+
+MAX_WRITE_DELAY_S = 2.0
+
+
+def read_until_leased(node, cache, name):
+    def is_leased():
+        before = node.metric("leased_lookups")
+        for _ in range(20):
+            cache.read(name)
+        return node.metric("leased_lookups") - before >= 20
+
+    wait_until(is_leased, "a lease")
+
+
+@pytest.mark.parametrize("count", [2, 3])
+def test_leased_reader_sees_each_replace(tmp_path, count):
+    with create_cluster(tmp_path) as cluster:
+        writer_node, reader_node, *_ = cluster.start(count)
+        writer, reader = (Cache(node.home.path, start=False) for node in (writer_node, reader_node))
+        writer.import_bytes(b"first", "set/name")
+        for content in (b"second", b"third"):
+            read_until_leased(reader_node, reader, "set/name")
+            writer.import_bytes(content, "set/name", replace=True)
+            assert reader.read("set/name") == content
+
+
+def test_frozen_reader_delays_one_write_and_wakes_to_new_content(tmp_path):
+    with create_cluster(tmp_path) as cluster:
+        writer_node, reader_node, _ = cluster.start(3)
+        writer, reader = (Cache(node.home.path, start=False) for node in (writer_node, reader_node))
+        writer.import_bytes(b"first", "name")
+        read_until_leased(reader_node, reader, "name")
+
+        reader_node.freeze()
+        started_at = time.monotonic()
+        writer.import_bytes(b"second", "name", replace=True)
+        elapsed_s = time.monotonic() - started_at
+        reader_node.thaw()
+
+        assert reader.read("name") == b"second"
+        assert writer_node.metric("read_lease_recalls_waited_out") == 1
+        assert elapsed_s <= MAX_WRITE_DELAY_S
