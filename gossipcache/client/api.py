@@ -578,12 +578,13 @@ def _map_connection_errors() -> Iterator[None]:
     try:
         yield
     except (OSError, MalformedResponse) as error:
-        if isinstance(error, OSError):
-            raise_if_callers(error)
-        raise ConnectionLost(
-            "lost the connection to the node",
-            "run 'gossipcache node logs'",
-        ) from error
+        raise _convert_connection_error(error) from error
+
+
+def _convert_connection_error(error: OSError | MalformedResponse) -> ConnectionLost:
+    if isinstance(error, OSError):
+        raise_if_callers(error)
+    return ConnectionLost("lost the connection to the node", "run 'gossipcache node logs'")
 
 
 class _Failure(msgspec.Struct):
@@ -618,6 +619,9 @@ class _Line(msgspec.Struct):
         return self.result
 
 
+_LINE_DECODER = msgspec.json.Decoder(_Line)
+
+
 class _ApiResponse:
     """A response from the control API.
 
@@ -647,8 +651,10 @@ class _ApiResponse:
             self._response = self.connection.read_response()
 
     def read(self, count: int | None = None) -> bytes:
-        with _map_connection_errors():
+        try:  # A batch calls this for each file, so `_map_connection_errors` would be too slow.
             return self._response.read(count)
+        except (OSError, MalformedResponse) as error:
+            raise _convert_connection_error(error) from error
 
     def iter_bytes(self, count: int) -> Iterator[bytes]:
         """Yield the next `count` bytes in chunks."""
@@ -660,8 +666,10 @@ class _ApiResponse:
             yield part
 
     def read_line(self) -> _Line:
-        with _map_connection_errors():
+        try:
             text = self._response.read_line()
+        except (OSError, MalformedResponse) as error:
+            raise _convert_connection_error(error) from error
         if not text.endswith(b"\n"):
             raise ConnectionLost(
                 "the node stopped while handling the request",
@@ -803,6 +811,10 @@ def _parse_json_object(text: bytes) -> JsonObject:
 
 
 def _parse_line(text: bytes) -> _Line:
+    try:
+        return _LINE_DECODER.decode(text)
+    except (msgspec.DecodeError, UnicodeError):
+        pass  # The slower way accepts more, and explains the rest.
     try:
         return msgspec.convert(_parse_json_object(text), _Line)
     except msgspec.ValidationError as error:

@@ -59,6 +59,8 @@ STATUS_REQUEST_TIMEOUT = 408
 """The node closed an idle connection without reading a request (RFC 9110, section 15.5.9)."""
 SEND_BUFFER_BYTES = 2**20
 """A large socket buffer lets the client keep sending while the node is busy."""
+RECEIVE_BUFFER_BYTES = 64 * 1024
+"""Several small files of a batch then arrive with one system call."""
 MAX_COALESCED_CHUNK_BYTES = 64 * 1024
 """A chunk up to this size is joined with its framing, to send it in one system call."""
 HEALTH_CHECK_INTERVAL_S = 5.0
@@ -134,7 +136,7 @@ class HttpConnection:
 
         self._socket = _create_socket()
         self._stream = _SocketStream(self._socket, self.received_fds, home)
-        self._reader: io.BufferedReader = io.BufferedReader(self._stream)
+        self._reader: io.BufferedReader = io.BufferedReader(self._stream, RECEIVE_BUFFER_BYTES)
         try:
             self._connect_to_node(timeout_s)
         except BaseException:
@@ -198,8 +200,7 @@ class HttpConnection:
         if time.monotonic() - self.idle_since > KEEPALIVE_TIMEOUT_S:
             return False
         try:
-            self._socket.setblocking(False)
-            self._socket.recv(1, socket.MSG_PEEK)
+            self._socket.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
         except BlockingIOError:
             return True
         except OSError:
@@ -354,7 +355,9 @@ class _SocketStream(io.RawIOBase):
     def limit_waits(self, deadline: ResponseDeadline) -> None:
         self.deadline = deadline
         # A blocking socket sends a large buffer in one system call, without the interpreter's lock.
-        self._socket.setblocking(min(deadline.remaining_s, deadline.max_hang_s) == math.inf)
+        is_blocking = min(deadline.remaining_s, deadline.max_hang_s) == math.inf
+        if is_blocking != self._socket.getblocking():
+            self._socket.setblocking(is_blocking)
 
     def readable(self) -> bool:
         return True

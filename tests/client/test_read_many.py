@@ -28,7 +28,7 @@ from gossipcache.node.commands.read import TaskReader
 from gossipcache.requests import BatchReadRequest, OverviewRequest, Request
 from gossipcache.testing import cluster
 from tests.e2e.cluster import wait_until
-from tests.embedded import EmbeddedDaemon
+from tests.embedded import EmbeddedDaemon, read_metrics
 from tests.fakes.nesting import allow_nested_names
 
 pytestmark = pytest.mark.slow
@@ -157,6 +157,36 @@ def test_hits_in_a_directory_cost_one_lookup_and_one_thread_switch(
     assert cache.read_many(f"set/{path}" for path in files) == tuple(files.values())
     # The second finds the chosen version in the store, and asks no scheduler.
     assert calls == ["_read_names", "_read_names", "run"]
+
+
+@pytest.mark.parametrize("method", ["read", "exists"])
+def test_hit_is_answered_in_one_step_of_the_event_loop(
+    daemon: EmbeddedDaemon, cache: Cache, monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
+    daemon.put("x", FILES["small"])
+
+    def is_leased() -> bool:
+        cache.read("x")
+        counts = (line for line in read_metrics(daemon.home) if "leased_lookups_total " in line)
+        return any(float(line.split()[-1]) for line in counts if not line.startswith("#"))
+
+    wait_until(is_leased, "the name is leased")
+    handle, suspensions = api.ControlApi._dispatch, list[bool]()
+
+    async def record(*arguments: Any) -> None:
+        turns: list[None] = []
+        trio.lowlevel.spawn_system_task(note_turn, turns)
+        await handle(*arguments)
+        suspensions.append(bool(turns))
+
+    async def note_turn(turns: list[None]) -> None:
+        turns.append(None)
+
+    monkeypatch.setattr(api.ControlApi, "_dispatch", record)
+    for _ in range(20):
+        getattr(cache, method)("x")
+
+    assert suspensions.count(True) <= 2, "only a lease's renewal may wait"
 
 
 def test_fsspec_does_not_wait_for_dead_holder(tmp_path: Path) -> None:

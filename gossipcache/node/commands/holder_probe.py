@@ -27,6 +27,8 @@ async def probe_holders(
     scope = trio.CancelScope()
 
     async def probe() -> None:
+        if scope.cancel_called:  # A hit has ended before this task began.
+            return
         with scope:
             for wait_s in (delay_s, *REPEAT_DELAYS_S):
                 await trio.sleep(wait_s)
