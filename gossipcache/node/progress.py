@@ -23,6 +23,8 @@ from gossipcache.system.env import Env
 PROGRESS_REPORT_INTERVAL_S = 0.25
 STALLED_REPORT_INTERVAL_S = 1.0
 """Hundreds of commands can wait for one lost machine. A caller may still cancel from a report."""
+MAX_REPORT_INTERVAL_S = 5.0
+INTERVAL_PER_LATENESS = 50
 MIN_REPORTED_STALL_S = 2.0
 """Shorter stalls are not shown to the user."""
 R = TypeVar("R")
@@ -92,18 +94,27 @@ async def run_with_progress(
         return await work(tracker)
 
     async def report_periodically() -> None:
+        previous, late_s = None, 0.0
         while True:
             progress = tracker.snapshot()
             if progress.phase:
                 report(progress)
-            if progress.waits_for:
-                await trio.sleep(STALLED_REPORT_INTERVAL_S)
-            else:
-                await trio.sleep(PROGRESS_REPORT_INTERVAL_S)
+            due_at = trio.current_time() + _choose_interval_s(progress, previous, late_s)
+            await trio.sleep_until(due_at)
+            previous, late_s = progress, trio.current_time() - due_at
 
     result = await run_with_background(report_periodically, lambda: work(tracker))
     report(tracker.snapshot())
     return result
+
+
+def _choose_interval_s(progress: Progress, previous: Progress | None, late_s: float) -> float:
+    """Return the time until the next report, given how late the event loop ran this one."""
+    interval_s = STALLED_REPORT_INTERVAL_S if progress.waits_for else PROGRESS_REPORT_INTERVAL_S
+    if progress != previous:
+        return interval_s
+    # On a busy node, the reports of waiting commands would starve the work that they wait for.
+    return min(max(interval_s, INTERVAL_PER_LATENESS * late_s), MAX_REPORT_INTERVAL_S)
 
 
 async def run_cancellable_in_thread(

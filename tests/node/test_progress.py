@@ -26,3 +26,20 @@ async def test_progress_is_reported_less_often_when_command_is_stalled(
 
     assert await run_with_progress(reports.append, count_reports) == 10 * reports_per_s
     assert {report.waits_for for report in reports} == {waits_for}
+
+
+@pytest.mark.parametrize(("step_bytes", "is_rare"), [(0, True), (1, False)])
+async def test_unchanged_progress_is_reported_less_often_when_event_loop_is_late(
+    autojump_clock: MockClock, step_bytes: int, is_rare: bool
+) -> None:
+    reports: list[Progress] = []
+
+    async def keep_loop_busy(tracker: ProgressTracker) -> None:
+        tracker.start_phase("copying", 100)
+        for _ in range(100):
+            tracker.done_bytes += step_bytes
+            autojump_clock.jump(0.2)
+            await trio.lowlevel.checkpoint()
+
+    await run_with_progress(reports.append, keep_loop_busy)
+    assert (len(reports) < 10) == is_rare
