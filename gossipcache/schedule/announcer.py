@@ -37,6 +37,10 @@ MAX_REANNOUNCE_DELAY_S = 0.5
 """After a ring change, holders spread their announcements over this period."""
 PROGRESS_INTERVAL_S = 1.0
 """Minimum interval between progress announcements for a partially downloaded task."""
+COPY_BATCH_INTERVAL_S = 0.2
+"""How often a run of small downloads, such as a data loader's, is announced."""
+MAX_UNBATCHED_COPIES = 8
+"""After a pause, this many are announced at once."""
 HEARTBEAT_GRACE_S = 1.0
 """How long a heartbeat may be overdue before the replica's last response counts as stale."""
 CHANGE_PAGE_INTERVAL_S = 0.02
@@ -100,12 +104,14 @@ class Announcer:
         self._rebalance_queue: deque[TaskId] = deque()
         """Tasks whose replicas must be recomputed after a ring change."""
         self._rebalance_at = inf
+        self._copy_batch_at = -inf
+        """When the latest batch of small downloads was or will be due."""
 
     def announce(self, entry: AnnouncedTask, now: float) -> None:
         """Queue an announcement for a task.
 
         New and completed tasks are sent immediately. Progress updates are coalesced for
-        `PROGRESS_INTERVAL_S`.
+        `PROGRESS_INTERVAL_S`, and a run of small downloads for `COPY_BATCH_INTERVAL_S`.
         """
         task_id = entry.task_id
         previous = self._local_tasks.get(task_id)
@@ -120,13 +126,32 @@ class Announcer:
             and not entry.complete
             and replace(previous, pieces=entry.pieces) == entry
         )
+        is_batched = previous is None and _is_small_copy(entry) and self._join_copy_batch(now)
         self._update_replicas(task_id)
         for replica in self._replicas[task_id]:
             queue = self._queues[replica]
             if is_progress:
                 queue.schedule_task(task_id, now + PROGRESS_INTERVAL_S)
+            elif is_batched:
+                del queue.ready[task_id]
+                queue.schedule_task(task_id, self._copy_batch_at)
             else:
                 queue.ready[task_id] = None
+
+    def _join_copy_batch(self, now: float) -> bool:
+        """Count a small download as a token bucket does, and return whether it has to wait."""
+        if self._copy_batch_at <= now:
+            earliest = now - MAX_UNBATCHED_COPIES * COPY_BATCH_INTERVAL_S
+            self._copy_batch_at = max(self._copy_batch_at, earliest) + COPY_BATCH_INTERVAL_S
+        return self._copy_batch_at > now
+
+    def expedite(self, task_ids: Iterable[TaskId]) -> None:
+        """Send the announcements of these tasks without waiting for others to join them."""
+        for task_id in task_ids:
+            for replica in self._replicas.get(task_id, ()):
+                queue = self._queues[replica]
+                if task_id in queue.due_at and task_id not in queue.rejections:
+                    queue.ready[task_id] = None
 
     def withdraw(self, task_id: TaskId) -> None:
         """Queue the withdrawal of a task that this node no longer holds."""
@@ -370,6 +395,11 @@ class Announcer:
 
     def _random_jitter(self) -> float:
         return 0.8 + 0.4 * self.rng.random()
+
+
+def _is_small_copy(entry: AnnouncedTask) -> bool:
+    """Return whether another node has the content too, and no swarm waits for ours."""
+    return entry.is_current and entry.complete and entry.piece_count <= 1 and not entry.is_original
 
 
 @lru_cache(maxsize=4096)

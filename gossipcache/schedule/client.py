@@ -149,6 +149,11 @@ class SchedulerClient:
         self._announcer.announce(entry, trio.current_time())
         self._wakeup.notify()
 
+    def expedite(self, task_ids: Iterable[TaskId]) -> None:
+        """Announce tasks without the delay that collects a batch, because somebody waits."""
+        self._announcer.expedite(task_ids)
+        self._wakeup.notify()
+
     def withdraw(self, task_id: TaskId) -> None:
         """Announce in the background that this node no longer holds a task."""
         self._announcer.withdraw(task_id)
@@ -181,6 +186,7 @@ class SchedulerClient:
         """
         announcer = self._announcer
         pending = list(dict.fromkeys(task_ids))
+        self.expedite(pending)
         timeout_s = self.transport.round_trips.extend(timeout_s, *announcer.list_replicas())
         with trio.move_on_after(timeout_s) as scope:
             while True:

@@ -22,12 +22,14 @@ from gossipcache.protocol.messages.schedule import (
 )
 from gossipcache.schedule.announcer import (
     CHANGE_NOTICE_TTL_S,
+    COPY_BATCH_INTERVAL_S,
     HEARTBEAT_GRACE_S,
     HEARTBEAT_INTERVAL_S,
     INITIAL_BACKOFF_S,
     MAX_BACKOFF_S,
     MAX_REANNOUNCE_DELAY_S,
     MAX_REJECTION_BACKOFF_S,
+    MAX_UNBATCHED_COPIES,
     REBALANCE_BATCH_SIZE,
     AnnounceQueue,
     Announcer,
@@ -502,3 +504,32 @@ def test_success_resets_backoff() -> None:
     queue.record_success()
     queue.back_off(0.0, jitter=1.0)
     assert queue.retry_at == INITIAL_BACKOFF_S
+
+
+def announce_small_copies(harness: AnnouncerHarness, count: int) -> list[SendToReplica]:
+    """Announce a download of one piece every 5 ms, and return the requests."""
+    sent = []
+    for number in range(count):
+        task_id = TaskId(number.to_bytes(32))
+        harness.announcer.announce(
+            AnnouncedTask(task_id, 1, BlobId(task_id), 1, 1, True), harness.now
+        )
+        sent += harness.advance(0.005)
+    return sent
+
+
+def test_run_of_small_downloads_is_announced_in_batches() -> None:
+    harness = AnnouncerHarness()
+    assert len(announce_small_copies(harness, MAX_UNBATCHED_COPIES)) == 2 * MAX_UNBATCHED_COPIES
+    sent = announce_small_copies(harness, 400) + harness.advance(COPY_BATCH_INTERVAL_S)
+    assert len(sent) < 400 / 10
+    assert harness.announcer.is_update_delivered(TaskId((399).to_bytes(32)))
+
+
+def test_batched_download_is_announced_at_once_when_somebody_waits() -> None:
+    harness, last = AnnouncerHarness(), TaskId((19).to_bytes(32))
+    announce_small_copies(harness, 20)
+    assert not harness.announcer.is_update_delivered(last)
+    harness.announcer.expedite([last])
+    harness.advance(0)
+    assert harness.announcer.is_update_delivered(last)
