@@ -22,7 +22,12 @@ from gossipcache.errors import GossipcacheError
 from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.net.interface import Peer, RpcTransport
-from gossipcache.node.fetch.inline_parts import InlinePartClient, InlinePartServer, PartSource
+from gossipcache.node.fetch.inline_parts import (
+    MAX_WINDOW_PARTS,
+    InlinePartClient,
+    InlinePartServer,
+    PartSource,
+)
 from gossipcache.node.members import Members
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.records import MAX_TASKS_PER_MESSAGE
@@ -34,7 +39,7 @@ from gossipcache.protocol.messages.transfer import (
     InlineContentResponse,
     InlinePartRequest,
 )
-from gossipcache.system.concurrency import run_with_background
+from gossipcache.system.concurrency import for_each_concurrent, run_with_background
 from gossipcache.system.env import Env
 from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.download.start_queues import HolderFinder
@@ -142,11 +147,22 @@ class InlineFetcher:
                 return self.env.rng.choice(nearby or others)
 
     async def fetch_from_node(
-        self, node: NodeId, references: Sequence[Reference]
+        self, node: NodeId, references: Sequence[Reference], on_progress: Callable[[], None]
     ) -> dict[BlobId, InlineContent]:
-        """Request blobs from a node that is expected to have them, omitting those that it lacks."""
+        """Request blobs from a node that is expected to have them, omitting those that it lacks.
+
+        `on_progress` is called whenever a blob has arrived.
+        """
         by_blob = {item.blob_id: item for item in references}
         found: dict[BlobId, InlineContent] = {}
+        offered: list[Reference] = []
+
+        async def fetch_offered(reference: Reference) -> None:
+            content = await self.fetch_parts(PartSource(node, ()), reference)
+            if content is not None:
+                found[reference.blob_id] = content
+                on_progress()
+
         async with aclosing(self.request_entries(node, by_blob, by_task=False)) as entries:
             async for key, entry in entries:
                 reference = by_blob[BlobId(key)]
@@ -154,6 +170,10 @@ class InlineFetcher:
                 if content is not None:
                     found[reference.blob_id] = content
                     await self.throttle_download(reference.size)
+                    on_progress()
+                elif entry.blob_id == reference.blob_id and needs_parts(reference):
+                    offered.append(reference)
+        await for_each_concurrent(offered, fetch_offered, limit=MAX_WINDOW_PARTS)
         return found
 
     async def request_entries(

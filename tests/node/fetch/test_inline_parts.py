@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 import pytest
@@ -13,6 +14,7 @@ from gossipcache.errors import TimedOut
 from gossipcache.model.config import TransferConfig
 from gossipcache.net.interface import Peer
 from gossipcache.node.fetch.inline_parts import MAX_WINDOW_PARTS, PART_TIMEOUT_S
+from gossipcache.protocol.messages.replication import ReplicateRequest
 from gossipcache.protocol.messages.transfer import (
     MAX_INLINE_BLOB_BYTES,
     MAX_INLINE_CONTENT_BYTES,
@@ -20,7 +22,7 @@ from gossipcache.protocol.messages.transfer import (
     InlinePartResponse,
 )
 from sim.cluster.client import SimNode
-from tests.node.harness import SimCluster, query, read_content, run_in_cluster
+from tests.node.harness import SimCluster, query, read_content, record_requests, run_in_cluster
 
 pytestmark = pytest.mark.slow
 
@@ -85,6 +87,50 @@ def test_concurrent_reads_of_one_file_fetch_it_once() -> None:
         cids = await import_photos(world, 1)
         await export_together(world, 8 * cids)
         assert count_sent_bytes(world) == (PHOTO_BYTES, 0)
+
+    run_in_cluster(test, nodes=2, transfer=DEFAULT_PIECES)
+
+
+def test_second_copy_arrives_in_parts() -> None:
+    async def test(world: SimCluster) -> None:
+        result = await world.import_content("n0", "photo", PHOTO_BYTES, copies=2)
+        assert result.copies == 2
+        assert count_sent_bytes(world) == (PHOTO_BYTES, 0)
+
+    run_in_cluster(test, nodes=3, transfer=DEFAULT_PIECES)
+
+
+@pytest.mark.parametrize("limit", ["link", "upload_rate"])
+def test_burst_of_second_copies_is_sent_once_when_uplink_is_slow(limit: str) -> None:
+    count, bytes_per_s = 30, 100_000
+
+    async def import_twice(world: SimCluster, cid: str) -> None:
+        result = await world.import_content("n0", cid, PHOTO_BYTES // 2, copies=2)
+        assert not result.warnings
+
+    async def test(world: SimCluster) -> None:
+        if limit == "link":
+            world.fabric.hosts[world.machines["n0"].ip].up_bytes_per_s = bytes_per_s
+        async with trio.open_nursery() as nursery:
+            for number in range(count):
+                nursery.start_soon(import_twice, world, f"photo-{number}")
+        assert sum(count_sent_bytes(world)) == count * PHOTO_BYTES // 2
+
+    upload_rate = bytes_per_s if limit == "upload_rate" else None
+    run_in_cluster(test, nodes=3, transfer=TransferConfig(upload_rate=upload_rate))
+
+
+def test_waiting_imports_poll_less_often_when_they_are_many() -> None:
+    count, wait_s = 40, 8.0
+
+    async def test(world: SimCluster) -> None:
+        delay_parts(world, wait_s)
+        with record_requests(world, "n0", ReplicateRequest) as polls, trio.move_on_after(wait_s):
+            async with trio.open_nursery() as nursery:
+                for number in range(count):
+                    cid = f"photo-{number}"
+                    nursery.start_soon(partial(world.import_content, "n0", cid, 70_000, copies=2))
+        assert len(polls) < count * wait_s / 3
 
     run_in_cluster(test, nodes=2, transfer=DEFAULT_PIECES)
 
