@@ -1,11 +1,17 @@
 """Read leases between real processes."""
 
 import time
+from contextlib import closing
 
 import pytest
 
 from gossipcache import Cache
+from gossipcache.client.api import ControlClient
+from gossipcache.home.directory import Home
+from gossipcache.testing import cluster as run_local_cluster
+from tests.control import call_api
 from tests.e2e.cluster import create_cluster, wait_until
+from tests.gateway.conftest import GatewayClient
 
 pytestmark = pytest.mark.slow
 
@@ -50,3 +56,23 @@ def test_frozen_reader_delays_one_write_and_wakes_to_new_content(tmp_path):
         assert reader.read("name") == b"second"
         assert writer_node.metric("read_lease_recalls_waited_out") == 1
         assert elapsed_s <= MAX_WRITE_DELAY_S
+
+
+def test_gateway_reads_under_a_lease():
+    with run_local_cluster(3, settings={"gateway.listen": "127.0.0.1:0"}) as (writer, reader, _):
+        gateway = GatewayClient(reader)
+
+        def count_leased_lookups():
+            with closing(ControlClient(Home(reader.home))) as client:
+                return call_api(client, "GET", "/v1/status")["metrics"]["leased_lookups"]
+
+        def is_leased():
+            before = count_leased_lookups()
+            for method in ("GET", "HEAD") * 10:
+                assert gateway(method, "/s3/bucket/key").status == 200
+            return count_leased_lookups() - before >= 20
+
+        writer.import_bytes(b"first", "bucket/key")
+        wait_until(is_leased, "a lease")
+        writer.import_bytes(b"second", "bucket/key", replace=True)
+        assert gateway("GET", "/s3/bucket/key").body == b"second"

@@ -100,6 +100,7 @@ def test_consistent_read_ignores_lease():
             await read_often(world, "n1", name)
             assert await count_lookups(world, "n1", name) == 0
             assert await count_lookups(world, "n1", name, consistent=True) >= 1
+            assert await count_lookups(world, "n1", name, consistent=True, accepts_lease=True) == 0
 
     run_in_cluster(test)
 
