@@ -14,7 +14,7 @@ from pathlib import Path
 import click
 
 import gossipcache
-from bench import compression, delta, directories, everyday, fleet, readers, sizes, ssh, wan
+from bench import compression, delta, directories, everyday, fleet, hits, readers, sizes, ssh, wan
 from bench.burst import measure_burst
 from bench.compression import measure_compression
 from bench.delta import MAX_RUNS, measure_delta
@@ -85,6 +85,7 @@ PARTS = {
     "delta": delta.PARTS,
     "compression": compression.PARTS,
     "fleet": tuple(fleet.PARTS),
+    "hits": hits.PARTS,
     "readers": readers.PARTS,
     "sizes": sizes.PARTS,
     "wan": wan.PARTS,
@@ -126,8 +127,8 @@ paths, and optional pairs are generated if they are missing.
 @click.option(
     "--baseline",
     type=click.Path(path_type=Path, exists=True, resolve_path=True),
-    help="A checkout of another commit, for ssh, everyday, directories, gil, readers, sizes, "
-    "wan and compression's broadcast to compare with.",
+    help="A checkout of another commit, for ssh, everyday, directories, gil, hits, readers, "
+    "sizes, wan and compression's broadcast to compare with.",
 )
 @click.option(
     "--data",

@@ -1,57 +1,205 @@
-"""Measure what a small file costs a data loader, one by one and in batches."""
+"""Measure the CPU time of everyday calls, as a multiple of what SeaweedFS needs for them.
+
+Three nodes run on loopback. One holds the files, and the clients use another. A call's cost is the
+CPU time of the client and of all servers, until they are quiet again. fsspec is compared with s3fs,
+and a batch with single reads. This needs `weed` on the PATH, and s3fs.
+"""
 
 from __future__ import annotations
 
-import os
+import json
+import shutil
+import sys
 import time
-from collections.abc import Callable, Sequence
+import uuid
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
 from random import Random
 from statistics import median
+from typing import Literal
 
-from bench.nodes import run_node_pair
+from bench.hits_client import BUCKET, Turn
+from bench.measure import Process
+from bench.nodes import label_checkouts, run_node, wait_for_members
 from bench.report import BenchmarkParams, Figure, Report
-from gossipcache import Cache
-from gossipcache.client.fsspec import CacheFileSystem
+from bench.seaweedfs import find_free_ports, run_seaweedfs
 
-FILE_BYTES = 10_000
-FILE_COUNTS = {"directory": 20_000, "entries": 1_024}
-SAMPLE_COUNT = 1_024
-BATCH_FILES = 256
+FILE_COUNTS = {"4kB": 256, "8MiB": 8, "64MiB": 1, "names": 1000, "tree": 20_000}
+PEER_TREE_FILES = 500
+"""SeaweedFS looks up each key by itself, so the files that nobody reads do not matter."""
+QUIET_INTERVAL_S, QUIET_CPU_S = 0.05, 0.002
+_CLIENT = Path(__file__).with_name("hits_client.py")
+
+
+@dataclass(frozen=True)
+class Row:
+    """One kind of call. `goals` has the highest ratio for each interface that is measured."""
+
+    method: str
+    group: str
+    state: Literal["warm", "cold", ""]
+    count: int
+    goals: Mapping[str, float]
+    is_repeated: bool = False
+
+
+ROWS = {
+    "loader-warm-shuffled": Row(
+        "read", "tree", "warm", 500, {"Cache": 1, "S3": 1.5, "fsspec": 0.4}
+    ),
+    "repeat-4kB": Row("read", "4kB", "warm", 500, {"Cache": 0.5, "S3": 1, "fsspec": 0.2}, True),
+    "warm-4kB": Row("read", "4kB", "warm", 256, {"Cache": 1.5, "S3": 1.5, "fsspec": 0.3}),
+    "range-warm": Row("range", "64MiB", "warm", 500, {"Cache": 0.3}, True),
+    "batch-warm-directory": Row("batch", "tree", "warm", 2048, {"Cache": 0.2}),
+    "batch-warm-entries": Row("batch", "4kB", "warm", 256, {"Cache": 0.5}),
+    "loader-cold-shuffled": Row("read", "tree", "cold", 500, {"Cache": 4}),
+    "batch-cold-epoch": Row("batch", "tree", "cold", 20_000, {"Cache": 1}),
+    "stat": Row("stat", "4kB", "warm", 256, {"Cache": 1.5, "S3": 1.5}),
+    "cold-4kB": Row("read", "4kB", "cold", 128, {"Cache": 5}),
+    "cold-8MiB": Row("read", "8MiB", "cold", 8, {"Cache": 2}),
+    "write-4kB": Row("write", "4kB", "", 64, {"Cache": 5, "S3": 8}),
+    "delete": Row("delete", "4kB", "", 64, {"Cache": 5}),
+    "list-1000": Row("list", "names", "", 10, {"Cache": 2}),
+}
+PARTS = tuple(ROWS)
+
+
+@dataclass
+class Contender:
+    """A client process and its servers."""
+
+    client: Process
+    servers: Sequence[Process]
+    is_peer: bool = False
+    idle_rate: float = 0.0
+    """The CPU seconds that the servers use in each second without work."""
+    _published: set[str] = field(default_factory=set)
+
+    def run_turn(self, turn: Turn) -> float | None:
+        self.client.write_line(json.dumps(turn))
+        client_s: float | None = json.loads(self.client.read_line())
+        return client_s
+
+    def measure_idle_rate(self) -> None:
+        before_s = self._wait_until_quiet()
+        time.sleep(2.0)
+        self.idle_rate = (self._get_server_cpu_s() - before_s) / 2.0
+
+    def _get_server_cpu_s(self) -> float:
+        used_s = sum(server.exact_cpu_time_s() for server in self.servers)
+        return used_s - self.idle_rate * time.monotonic()
+
+    def _wait_until_quiet(self) -> float:
+        """Let the servers finish what they have put off, and return their CPU time."""
+        used_s = self._get_server_cpu_s()
+        while True:
+            time.sleep(QUIET_INTERVAL_S)
+            before_s, used_s = used_s, self._get_server_cpu_s()
+            if used_s - before_s < QUIET_CPU_S:
+                return used_s
+
+    def measure_call_s(self, row: Row, interface: str, rng: Random) -> float | None:
+        """Return the CPU time for each name, or None if the client lacks the method."""
+        names = self._prepare_names(row, rng)
+        method = "read" if self.is_peer and row.method == "batch" else row.method
+        server_s = self._wait_until_quiet()
+        client_s = self.run_turn(Turn(interface, method, names))
+        if client_s is None:
+            return None
+        return (client_s + self._wait_until_quiet() - server_s) / len(names)
+
+    def _prepare_names(self, row: Row, rng: Random) -> list[str]:
+        folder = f"{BUCKET}/{row.group}/"
+        if row.method in ("write", "delete"):
+            names = [folder + uuid.uuid4().hex for _ in range(row.count)]
+            if row.method == "delete":
+                self.run_turn(Turn("S3" if self.is_peer else "Cache", "write", names))
+            return names
+        is_sampled = self.is_peer and row.group == "tree"
+        count = PEER_TREE_FILES if is_sampled else FILE_COUNTS[row.group]
+        stored = [f"{folder}{number:05}" for number in range(count)]
+        if row.group not in self._published:
+            self._published.add(row.group)
+            self.run_turn(Turn("S3", "write" if self.is_peer else "publish", stored))
+        if row.method == "list":
+            return [folder] * row.count
+        if row.state and not self.is_peer:
+            self.run_turn(Turn("Cache", row.state, stored))
+        if row.is_repeated:
+            return stored[:1] * row.count
+        return rng.sample(stored, min(row.count, count))
+
+
+@contextmanager
+def _run_client(command: Sequence[str]) -> Iterator[Process]:
+    client = Process(command)
+    try:
+        yield client
+    finally:
+        client.stop()
+
+
+def _start_cluster(directory: Path, checkout: Path, stack: ExitStack) -> Contender:
+    directory.mkdir()
+    enter = ["env", f"PYTHONPATH={checkout}", "PYTHONSAFEPATH=1"]
+    gateway = f"127.0.0.1:{find_free_ports(1)[0]}"
+    holder = stack.enter_context(run_node(directory / "holder", "127.0.0.1:0", enter=enter))
+    nodes = [holder]
+    for name, options in (("reader", ["--gateway", gateway]), ("third", [])):
+        options += ["--join", holder.address]
+        nodes.append(stack.enter_context(run_node(directory / name, "127.0.0.1:0", options, enter)))
+    wait_for_members(nodes)
+    arguments = [f"http://{gateway}/s3", str(nodes[1].home), str(holder.home)]
+    client = stack.enter_context(_run_client([*enter, sys.executable, str(_CLIENT), *arguments]))
+    return Contender(client, [node.process for node in nodes])
+
+
+def _start_peer(directory: Path, stack: ExitStack) -> Contender:
+    if shutil.which("weed") is None:
+        raise RuntimeError("cannot compare with SeaweedFS: `weed` is not on the PATH")
+    server, port = stack.enter_context(run_seaweedfs(directory, BUCKET))
+    command = [sys.executable, str(_CLIENT), f"http://127.0.0.1:{port}"]
+    return Contender(stack.enter_context(_run_client(command)), [server], is_peer=True)
 
 
 def measure_hits(job: BenchmarkParams) -> Report:
-    """Measure the time per cached file of a shuffled epoch, one by one and in batches."""
-    source = job.directory / "source"
-    source.mkdir()
-    for number in range(max(FILE_COUNTS.values())):
-        (source / str(number)).write_bytes(os.urandom(FILE_BYTES))
-    with run_node_pair(job.directory / "nodes") as (one, other):
-        holder, reader = Cache(one.home, start=False), Cache(other.home, start=False)
-        files = CacheFileSystem(str(other.home), start=False)
-        holder.import_file(source, "directory")
-        numbers = range(FILE_COUNTS["entries"])
-        holder.import_files((source / str(number), f"entries/{number}") for number in numbers)
-        reader.pin("directory")
-        reader.read_many(f"entries/{number}" for number in numbers)
-        calls: dict[str, Callable[[list[str]], object]] = {
-            "read": lambda batch: list(map(reader.read, batch)),
-            "cat_file": lambda batch: list(map(files.cat_file, batch)),
-            "read_many": reader.read_many,
-            "cat": files.cat,
+    """Measure the CPU time of small reads, writes and listings, relative to SeaweedFS."""
+    figures: list[Figure] = []
+    with ExitStack() as stack:
+        peer = _start_peer(job.directory / "seaweedfs", stack)
+        ours = {
+            label: _start_cluster(job.directory / f"cluster-{number}", checkout, stack)
+            for number, (label, checkout) in enumerate(label_checkouts(job.baseline).items())
         }
-        times_ms: dict[str, list[float]] = {}
-        for run in range(job.runs):
-            for top, count in FILE_COUNTS.items():
-                names = [f"{top}/{n}" for n in Random(run).sample(range(count), SAMPLE_COUNT)]
-                for label, call in calls.items():
-                    elapsed_ms = _time_per_file_ms(call, names)
-                    times_ms.setdefault(f"{top}, {label}", []).append(elapsed_ms)
-                    job.log(f"{top:<10} {label:<10} {elapsed_ms:6.2f} ms")
-    return Report([Figure(label, median(times), "ms") for label, times in times_ms.items()])
+        for contender in (peer, *ours.values()):
+            contender.measure_idle_rate()
+        for name in job.parts or PARTS:
+            for interface in ROWS[name].goals:
+                figures += _measure_row(job, name, interface, peer, ours)
+    return Report(figures)
 
 
-def _time_per_file_ms(call: Callable[[list[str]], object], names: Sequence[str]) -> float:
-    started_at = time.perf_counter()
-    for start in range(0, len(names), BATCH_FILES):
-        call(list(names[start : start + BATCH_FILES]))
-    return 1000 * (time.perf_counter() - started_at) / len(names)
+def _measure_row(
+    job: BenchmarkParams, name: str, interface: str, peer: Contender, ours: Mapping[str, Contender]
+) -> list[Figure]:
+    row, title = ROWS[name], f"{name}, {interface}"
+    peer_costs_s: list[float] = []
+    costs_s: defaultdict[str, list[float]] = defaultdict(list)
+    for run in range(job.runs):
+        peer_s = peer.measure_call_s(row, "fsspec" if interface == "fsspec" else "S3", Random(run))
+        assert peer_s is not None
+        peer_costs_s.append(peer_s)
+        for label, contender in ours.items():
+            cost_s = contender.measure_call_s(row, interface, Random(run))
+            if cost_s is not None:
+                costs_s[label].append(cost_s)
+                job.log(f"{label}{title}: {cost_s * 1000:.3f} ms, against {peer_s * 1000:.3f} ms")
+    peer_s = median(peer_costs_s)
+    figures = [Figure(f"the peer's {title}", peer_s * 1000, "ms")]
+    for label, costs in costs_s.items():
+        goal = None if label else row.goals[interface]
+        figures.append(Figure(label + title, median(costs) / peer_s, "times", at_most=goal))
+    return figures

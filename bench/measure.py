@@ -53,6 +53,10 @@ class Process:
         fields = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
         return sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
 
+    def exact_cpu_time_s(self) -> float:
+        """Return the CPU time of the process alone, which is not rounded to clock ticks."""
+        return time.clock_gettime(~self.pid << 3 | 2)  # See clock_getcpuclockid(3).
+
     def peak_memory_mib(self) -> float:
         """Return the peak resident set size since the last `reset_peak_memory`."""
         return self._read_status_mib("VmHWM")
