@@ -75,11 +75,11 @@ def is_inline_size(reference: Reference) -> bool:
 
 def needs_parts(reference: Reference) -> bool:
     """Return whether a blob is fetched inline, but does not fit in one response."""
+    if not MAX_INLINE_CONTENT_BYTES < reference.size <= MAX_INLINE_BLOB_BYTES:
+        return False  # This comes first, because a manifest is slow to decode.
     manifest = reference.signed.manifest
     # A download can share several pieces between its parents, or apply a patch.
-    if manifest.kind == "tree" or manifest.size > manifest.piece_size or manifest.patches:
-        return False
-    return MAX_INLINE_CONTENT_BYTES < manifest.size <= MAX_INLINE_BLOB_BYTES
+    return not (manifest.kind == "tree" or manifest.size > manifest.piece_size or manifest.patches)
 
 
 @dataclass
@@ -355,11 +355,11 @@ class InlineSearch:
         return by_node
 
     def _choose_node(self, task_id: TaskId) -> NodeId | None:
-        """Prefer our own replica, then suggested holders in our zone, then the other replicas."""
+        """Prefer suggested holders, first those in our zone, and otherwise ask the replicas."""
         fetcher, tried = self._fetcher, self._tried[task_id]
         replicas = fetcher.members.get_record_replicas(task_id)
         if not tried and fetcher.members.node_id in replicas:
-            return fetcher.members.node_id
+            self._suggested[task_id] = fetcher.suggest_holders(task_id, fetcher.members.node_id)
         membership, zone = fetcher.membership, fetcher.membership.me.zone
         suggested = self._suggested.get(task_id, ())
         for node in sorted(suggested, key=lambda n: membership.zone_of(n) != zone) or replicas:
@@ -373,7 +373,7 @@ class InlineSearch:
             async with aclosing(fetcher.request_entries(node, task_ids, by_task=True)) as entries:
                 async for key, entry in entries:
                     task_id = TaskId(key)
-                    if entry.blob_id is not None and node != fetcher.members.node_id:
+                    if entry.blob_id is not None:
                         if entry.data is not None:
                             await fetcher.throttle_download(len(entry.data))
                         self._entries[task_id] = node, entry
