@@ -187,3 +187,24 @@ def test_create_once_creates_name_when_all_other_members_are_dead() -> None:
         assert callers.creators == ["n0"]
 
     run_in_cluster(test, nodes=1, peers=1)
+
+
+@pytest.mark.slow
+def test_create_once_takes_over_when_claimant_restarts_within_the_second_of_its_start() -> None:
+    async def test(world: SimCluster) -> None:
+        callers = Callers(world)
+        await world.kill("n0")
+        await trio.sleep(1.01 - world.node("n1").services.env.wall_time() % 1)
+        await world.start("n0")
+        process_id = world.node("n0").services.membership.me.process_id
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(callers.call, "n0", 100.0)
+            await trio.sleep(0.5)
+            assert callers.creators == ["n0"]
+            await world.kill("n0")
+        await world.start("n0")
+        assert world.node("n0").services.membership.me.process_id == process_id
+        await callers.call("n1", timeout_s=20.0)
+        assert callers.creators == ["n0", "n1"]
+
+    run_in_cluster(test)
