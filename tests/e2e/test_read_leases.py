@@ -44,16 +44,18 @@ def test_frozen_reader_delays_one_write_and_wakes_to_new_content(tmp_path):
     with create_cluster(tmp_path) as cluster:
         writer_node, reader_node, _ = cluster.start(3)
         writer, reader = (Cache(node.home.path, start=False) for node in (writer_node, reader_node))
-        writer.import_bytes(b"first", "name")
-        read_until_leased(reader_node, reader, "name")
+        # A write that a frozen scheduler owns would wait for it even without a lease.
+        name = cluster.find_cid_for_replicas(writer_node)
+        writer.import_bytes(b"first", name)
+        read_until_leased(reader_node, reader, name)
 
         reader_node.freeze()
         started_at = time.monotonic()
-        writer.import_bytes(b"second", "name", replace=True)
+        writer.import_bytes(b"second", name, replace=True)
         elapsed_s = time.monotonic() - started_at
         reader_node.thaw()
 
-        assert reader.read("name") == b"second"
+        assert reader.read(name) == b"second"
         assert writer_node.metric("read_lease_recalls_waited_out") == 1
         assert elapsed_s <= MAX_WRITE_DELAY_S
 

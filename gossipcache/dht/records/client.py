@@ -58,6 +58,7 @@ from gossipcache.model.config import RecordConfig
 from gossipcache.model.ids import NodeId, TaskId, derive_task_id
 from gossipcache.model.timeouts import LONG_POLL_TIMEOUT_S
 from gossipcache.net.interface import RpcTransport
+from gossipcache.protocol.codec import Message
 from gossipcache.protocol.manifest import SignedManifest, SignedTombstone
 from gossipcache.protocol.messages.paxos import VersionedRing
 from gossipcache.protocol.messages.records import (
@@ -769,7 +770,7 @@ class RecordClient:
             sent_at = trio.current_time()
             try:
                 response = await self.rpc.request(node, request, response_type, inf)
-                self._round_trips.record_response(sent_at)
+                self._record_round_trip(response, sent_at)
                 if self._accept_epoch(response.epoch):
                     outcomes.append(response)
             except _TRANSIENT_ERRORS:
@@ -811,6 +812,11 @@ class RecordClient:
         if isinstance(outcomes[0], GossipcacheError):
             raise outcomes[0]
         return outcomes[0]
+
+    def _record_round_trip(self, response: Message, sent_at: float) -> None:
+        # A wait for a dead reader is no sign of load, and must not delay later hedges.
+        if not (isinstance(response, WriteRecordsResponse) and response.has_waited):
+            self._round_trips.record_response(sent_at)
 
     def _accept_epoch(self, epoch: int) -> bool:
         """Return False for a response from an epoch that we know to be superseded."""

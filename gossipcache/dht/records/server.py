@@ -206,6 +206,8 @@ class RecordServer:
     def __post_init__(self) -> None:
         self._grantor = LeaseGrantor(self.rpc, self.metrics, self.env.entropy)
         """It outlives `run`, because this node's own leases do."""
+        self._lease_wait_count = 0
+        """How many answers to our requests have waited for read leases."""
         self._offers = OfferTable()
         self._offers_expire_at = inf
         self._round_trips = RoundTripEstimator()
@@ -442,7 +444,10 @@ class RecordServer:
                 responses[node] = response = await self.rpc.request(
                     node, message, message_type, MAX_ROUND_TRIP_S
                 )
-                self._round_trips.record_response(sent_at)
+                if isinstance(response, PaxosResponse) and response.has_waited:
+                    self._lease_wait_count += 1
+                else:
+                    self._round_trips.record_response(sent_at)
                 if node != self.me:
                     self._contact.record_response(sent_at)
                 if isinstance(response, PaxosResponse):
@@ -483,8 +488,10 @@ class RecordServer:
         self._check_can_vote()
         if peer.node_id != self.me:
             self._contact.record_request()
+        has_waited = False
         if isinstance(message, PaxosAcceptRequest | StateTransferRequest | RingExchangeRequest):
-            await self._recall_leases(message.ring, partial(self._iter_changed_names, message))
+            iter_names = partial(self._iter_changed_names, message)
+            has_waited = await self._recall_leases(message.ring, iter_names)
             self._check_can_vote()
         proposals = message.proposals if isinstance(message, PaxosAcceptRequest) else ()
         before = {
@@ -514,7 +521,7 @@ class RecordServer:
         if known != self._snapshot_ring_state():
             self.trigger_reconfiguration()
         if isinstance(response, PaxosResponse):
-            return replace(response, wall_s=int(self.env.wall_time()))
+            return replace(response, wall_s=int(self.env.wall_time()), has_waited=has_waited)
         return response
 
     def _check_can_vote(self) -> None:
@@ -649,13 +656,17 @@ class RecordServer:
 
     async def _recall_leases(
         self, ring: VersionedRing, iter_changed_names: Callable[[], Iterable[str]]
-    ) -> None:
-        """End the leases that a request contradicts. Act on it before the next checkpoint."""
-        await self._grantor.wait_for_forgotten_grants()
+    ) -> bool:
+        """End the leases that a request contradicts, and return whether there were any.
+
+        Act on the request before the next checkpoint, at which a new lease could be granted.
+        """
+        has_waited = await self._grantor.wait_for_forgotten_grants()
         while grants := self._grantor.list_contradicted(
             max(ring.ring_id, self.acceptor.ring.ring_id), iter_changed_names()
         ):
-            await self._grantor.recall(grants)
+            has_waited |= await self._grantor.recall(grants)
+        return has_waited
 
     def _iter_changed_names(self, message: Message) -> Iterator[str]:
         """Yield the names that a request gives another value. A purge changes no answer."""
@@ -930,6 +941,7 @@ class RecordServer:
         if not self._has_room_for(writes, sender):
             outcomes |= dict.fromkeys(writes, _make_record_limit_error())
             writes.clear()
+        lease_wait_count = self._lease_wait_count
         async with self._lock_records(writes, sender):
             written = await self._proposer.write(writes)
         self._penalize_invalid_signatures(sender, written)
@@ -942,6 +954,7 @@ class RecordServer:
         return WriteRecordsResponse(
             results=take_response_page(results, lambda item: len(item.value) + ROW_OVERHEAD_BYTES),
             epoch=epoch,
+            has_waited=self._lease_wait_count != lease_wait_count,
         )
 
     def _penalize_invalid_signatures(self, sender: NodeId, results: RegisterResults) -> None:

@@ -149,13 +149,15 @@ class PaxosResponse(Message, frozen=True, kw_only=True, tag="registers_answer"):
     """The per-register results, in request order, truncated to fit in one message.
 
     If the responder is on a different ring, it returns `ring` instead. `wall_s` is its Unix time.
-    `forgotten` is the highest version that it knows to have been purged.
+    `forgotten` is the highest version that it knows to have been purged. `has_waited` means that
+    it has waited for read leases, so that the round trip says nothing about its load.
     """
 
     ring: VersionedRing | None = None
     answers: Batch[RegisterResult] = ()
     wall_s: Count = 0
     forgotten: Count = 0
+    has_waited: bool = False
 
 
 class StateTransferRequest(Message, frozen=True, kw_only=True, tag="copy_registers"):

@@ -299,10 +299,14 @@ class WriteResult(CompactRecord, frozen=True):
 
 
 class WriteRecordsResponse(Message, frozen=True, kw_only=True, tag="records_written"):
-    """The result of each change, in request order, truncated to fit in one message."""
+    """The result of each change, in request order, truncated to fit in one message.
+
+    `has_waited` means that a replica has waited for read leases meanwhile.
+    """
 
     results: Batch[WriteResult]
     epoch: Epoch
+    has_waited: bool = False
 
 
 MAX_TASKS_PER_PAGE = 1000

@@ -4,6 +4,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from gossipcache.dht.records.client import WRITE_HEDGE_DELAY_S
 from gossipcache.dht.records.read_leases import grantor
 from gossipcache.dht.records.read_leases.holder import MIN_READS
 from gossipcache.errors import EntryNotFound, ProtocolError
@@ -261,6 +262,25 @@ def test_reader_that_hears_no_recall_delays_only_one_write():
         assert await count_lookups(world, "n1", "name") == 0
 
     run_in_cluster(test, nodes=2)
+
+
+def test_wait_for_dead_reader_does_not_delay_failover_of_next_write():
+    async def test(world):
+        for number in range(100):
+            name = f"other-{number}"
+            if (await world.find_record_replicas("n0", name))[0] == "n1":
+                break
+        await put(world, "name", b"a")
+        await read_often(world, "n1", "name", count=MIN_READS + 2)
+        process = world.machines["n1"].instance.process
+        process.suspend()
+        await put(world, "name", b"b")
+        started_at = trio.current_time()
+        await put(world, name, b"a")
+        assert trio.current_time() - started_at < 2 * WRITE_HEDGE_DELAY_S
+        process.resume()
+
+    run_in_cluster(test)
 
 
 def test_restart_delays_no_write_once_leases_have_expired():

@@ -82,9 +82,12 @@ class LeaseGrantor:
         """Act as if an earlier process had just granted a lease on every folder."""
         self._forgotten_until = self._bound_until = trio.current_time() + READ_LEASE_S
 
-    async def wait_for_forgotten_grants(self) -> None:
-        if trio.current_time() < self._forgotten_until:
-            await trio.sleep_until(self._forgotten_until)
+    async def wait_for_forgotten_grants(self) -> bool:
+        """Wait until they have expired, and return whether that was necessary."""
+        if trio.current_time() >= self._forgotten_until:
+            return False
+        await trio.sleep_until(self._forgotten_until)
+        return True
 
     async def probe_if_silent(self, lessee: Lessee) -> None:
         """Find out whether a node that has missed a recall can hear one again."""
@@ -132,8 +135,8 @@ class LeaseGrantor:
         }
         return [grant for folder in folders for grant in self._by_folder.get(folder, {}).values()]
 
-    async def recall(self, grants: Sequence[Grant]) -> None:
-        """End `grants`, within `READ_LEASE_S`. Others may be made meanwhile."""
+    async def recall(self, grants: Sequence[Grant]) -> bool:
+        """End `grants`, and return whether any was in force. Others may be made meanwhile."""
         for grant in grants:
             self._remove_if_expired(grant)
         in_force = [grant for grant in grants if grant in self._by_expiry]
@@ -142,6 +145,7 @@ class LeaseGrantor:
             self._paused_folders[grant.folder] = None
         if in_force:
             await for_each_concurrent(in_force, self._recall_one)
+        return bool(in_force)
 
     async def _recall_one(self, grant: Grant) -> None:
         with trio.move_on_at(grant.expires_at) as wait:
