@@ -30,6 +30,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, utils
 
+from bench.seaweedfs import find_free_ports
 from gossipcache.testing import cluster
 from tests.e2e.cluster import wait_until
 from tests.fakes.origin import FakeOrigin, OriginRequest, OriginResponse
@@ -102,12 +103,6 @@ class TokenService(FakeOrigin):
         numbers = utils.decode_dss_signature(key.sign(signed, ec.ECDSA(hashes.SHA256())))
         token = signed + b"." + encode(b"".join(number.to_bytes(32) for number in numbers))
         return OriginResponse(body=json.dumps({"token": token.decode()}).encode())
-
-
-def find_free_ports(count: int) -> list[int]:
-    with ExitStack() as stack:
-        listeners = [stack.enter_context(socket.create_server(("", 0))) for _ in range(count)]
-        return [listener.getsockname()[1] for listener in listeners]
 
 
 @contextmanager
