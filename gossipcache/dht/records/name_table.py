@@ -6,7 +6,6 @@ follows the records in the background, and a listing first lets it catch up.
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 from math import inf
@@ -15,15 +14,9 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from gossipcache.dht.records.acceptor import Acceptor, get_replicas
+from gossipcache.dht.records.sorted_names import Name, SortedNames
 from gossipcache.dht.records.task_record import TaskRecord, decode_record
-from gossipcache.model.ids import (
-    NODE_ID_BYTES,
-    BlobId,
-    NodeId,
-    TaskId,
-    derive_task_id,
-    list_parent_names,
-)
+from gossipcache.model.ids import NODE_ID_BYTES, BlobId, NodeId, TaskId, derive_task_id
 from gossipcache.protocol.codec import MAX_RESPONSE_ROWS_BYTES
 from gossipcache.protocol.manifest import Manifest
 from gossipcache.protocol.messages.records import (
@@ -47,8 +40,6 @@ _ROW_OVERHEAD_BYTES = 190
 
 HolderFinder = Callable[[TaskId, BlobId, int], Sequence[NodeId]]
 """Returns the nodes that have a complete copy of a task's blob, given its number of pieces."""
-_Name = tuple[str, str]
-"""A task's cid and tag."""
 
 
 class _Summary(NamedTuple):
@@ -72,15 +63,14 @@ class NameTable:
     ) -> None:
         self._get_offer = get_offer
         self._acceptor = acceptor
-        self._entries: list[_Name] = []
-        """The sorted names. Deleted tasks are removed lazily, when a listing encounters them."""
-        self._unsorted: dict[_Name, None] = {}
-        """The entries that are not in `_entries` yet."""
+        self._entries = SortedNames()
+        """The names to list. Deleted tasks are removed lazily, when a listing encounters them."""
+        self._tombstones = SortedNames()
+        """The names of deleted tasks. Purged ones are removed lazily."""
+        self._tombstone_names: dict[TaskId, Name] = {}
         self._ends_at: dict[TaskId, float] = {}
         """When each task was deleted or expires. Purged tasks are removed lazily."""
         self._index_members: set[TaskId] = set()
-        self._folders: set[str] = set()
-        """The parents of all names that we have had a record of since we started."""
 
     @property
     def has_index_members(self) -> bool:
@@ -89,15 +79,17 @@ class NameTable:
 
     def is_vacant(self, folder: str) -> bool:
         """Return whether no record, even of a deletion, has a name below `folder`."""
-        return folder not in self._folders and not self._acceptor.unprocessed_keys
+        if self._acceptor.unprocessed_keys:
+            return False
+        prefix = f"{folder}/"
+        return not (self._entries.has_prefix(prefix) or self._tombstones.has_prefix(prefix))
 
     def list_ended(self, before_s: float) -> list[TaskId]:
         """Return the tasks that were deleted or expired before the Unix time `before_s`."""
         ended = [key for key, ends_at in self._ends_at.items() if ends_at <= before_s]
         for key in ended:
             if key not in self._acceptor.registers:
-                del self._ends_at[key]
-                self._index_members.discard(key)
+                self._forget_state(key)
         return [key for key in ended if key in self._ends_at]
 
     def process_next_batch(self) -> bool:
@@ -108,21 +100,26 @@ class NameTable:
             record = decode_record(registers[key].value)
             if record is not None:
                 self._add_record(key, record)
-        # A merge takes linear time, so we wait for a number of entries proportional to that.
-        if len(self._unsorted) > len(self._entries) // 8:
-            self._merge_unsorted()
+        self._entries.merge_if_worthwhile()
+        self._tombstones.merge_if_worthwhile()
         if not unprocessed:
             unprocessed.clear()  # Deleting keys does not shrink a dict.
         return bool(unprocessed)
 
-    def _add_record(self, key: TaskId, record: TaskRecord) -> None:
+    def _forget_state(self, key: TaskId) -> None:
         self._ends_at.pop(key, None)
         self._index_members.discard(key)
-        self._folders.update(list_parent_names(record.last_manifest.manifest.cid))
+        if key in self._tombstone_names:
+            self._tombstones.discard(self._tombstone_names.pop(key))
+
+    def _add_record(self, key: TaskId, record: TaskRecord) -> None:
+        self._forget_state(key)
+        manifest = record.last_manifest.manifest
         if record.manifest is None:
             self._ends_at[key] = record.version / 1000
+            self._tombstone_names[key] = name = manifest.cid, manifest.tag
+            self._tombstones.add(name)
             return
-        manifest = record.manifest.manifest
         if manifest.expires_at is not None:
             self._ends_at[key] = manifest.expires_at
         if manifest.retention == "indexed":
@@ -130,10 +127,7 @@ class NameTable:
         self.add_name(manifest)
 
     def add_name(self, manifest: Manifest) -> None:
-        entry = manifest.cid, manifest.tag
-        position = bisect_left(self._entries, entry)
-        if self._entries[position : position + 1] != [entry]:
-            self._unsorted[entry] = None
+        self._entries.add((manifest.cid, manifest.tag))
 
     def list_page(
         self,
@@ -142,14 +136,11 @@ class NameTable:
         get_holders: HolderFinder,
     ) -> ListTasksResponse:
         """Return the next tasks in name order, as many as fit in one message."""
-        self._merge_unsorted()
-        start = bisect_left(self._entries, (message.prefix,))
-        if message.after is not None:
-            after = message.after.cid, message.after.tag
-            start = max(start, bisect_right(self._entries, after))
-        scanned = self._entries[start : start + MAX_SCANNED_PER_PAGE]
-        last = scanned[-1] if start + MAX_SCANNED_PER_PAGE < len(self._entries) else None
-        previous: _Name | None = None
+        after = None if message.after is None else (message.after.cid, message.after.tag)
+        following = self._entries.list_from(message.prefix, after, MAX_SCANNED_PER_PAGE + 1)
+        scanned = following[:MAX_SCANNED_PER_PAGE]
+        last = scanned[-1] if len(following) > len(scanned) else None
+        previous: Name | None = None
         tasks: list[ListedTask] = []
         remaining_bytes = MAX_RESPONSE_ROWS_BYTES
         for name in scanned:
@@ -170,7 +161,7 @@ class NameTable:
 
     def _build_listed_task(
         self,
-        name: _Name,
+        name: Name,
         now_s: float,
         get_holders: HolderFinder,
     ) -> ListedTask | None:
@@ -182,7 +173,7 @@ class NameTable:
             summary = _summarize(offer)
         if summary is None:
             if offer is None:  # An offered deletion may never reach the register.
-                del self._entries[bisect_left(self._entries, name)]
+                self._entries.discard(name)
             return None
         if summary.expires_at <= now_s:
             return None
@@ -193,15 +184,6 @@ class NameTable:
         return replace(
             summary.row, copies=len(holders), holders=tuple(holders[:MAX_LISTED_HOLDERS])
         )
-
-    def _merge_unsorted(self) -> None:
-        new, self._unsorted = self._unsorted, {}
-        if len(new) > BATCH_SIZE:
-            self._entries += new
-            self._entries.sort()
-        else:
-            for entry in new:
-                insort(self._entries, entry)
 
 
 @lru_cache(_SUMMARY_CACHE_SIZE)
