@@ -33,8 +33,8 @@ READ_LEASE_MUTANTS = (
         name="lease-outlives-ring",
         breaks="a reader gets the old content of a name that has moved to other schedulers",
         module="gossipcache.dht.records.read_leases.grantor",
-        old="if not self or ring_id != self._ring_id:",
-        new="if not self:",
+        old="is_other_ring = ring_id != self._ring_id",
+        new="is_other_ring = False",
         scenarios=("read-leases-schedulers",),
     ),
 )

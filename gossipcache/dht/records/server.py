@@ -638,8 +638,8 @@ class RecordServer:
     async def _handle_lease(self, peer: Peer, message: ReadLeaseRequest) -> ReadLeaseResponse:
         lessee = Lessee(peer.node_id, message.process)
         await self._grantor.probe_if_silent(lessee)
+        self._check_can_vote()  # Until the start is complete, a thread loads the journal.
         await self._update_names()
-        self._check_can_vote()
         ring = self.acceptor.ring
         if self.me not in ring.members or not self.acceptor.state.is_ready or self.is_degraded:
             raise NotReady("cannot grant a lease: the scheduler cannot vouch for its records")
@@ -662,10 +662,10 @@ class RecordServer:
         Act on the request before the next checkpoint, at which a new lease could be granted.
         """
         has_waited = await self._grantor.wait_for_forgotten_grants()
-        while grants := self._grantor.list_contradicted(
+        while await self._grantor.recall(
             max(ring.ring_id, self.acceptor.ring.ring_id), iter_changed_names()
         ):
-            has_waited |= await self._grantor.recall(grants)
+            has_waited = True
         return has_waited
 
     def _iter_changed_names(self, message: Message) -> Iterator[str]:

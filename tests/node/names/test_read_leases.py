@@ -1,5 +1,7 @@
 """Hits under read leases: what they save, and when they must not be used."""
 
+from itertools import cycle
+
 import pytest
 import trio
 from msgspec.structs import replace
@@ -279,6 +281,45 @@ def test_wait_for_dead_reader_does_not_delay_failover_of_next_write():
         await put(world, name, b"a")
         assert trio.current_time() - started_at < 2 * WRITE_HEDGE_DELAY_S
         process.resume()
+
+    run_in_cluster(test)
+
+
+def test_write_waits_once_when_reader_is_slow_and_asks_for_parent_folders():
+    async def test(world):
+        names = [f"a/b/c/d/e/{number}" for number in range(20)]
+
+        async def confirm_late(_target, _request, send):
+            response = await send()
+            await trio.sleep(1.0)
+            return response
+
+        async def read_all():
+            for name in cycle(names[1:]):
+                await trio.sleep(0.002)
+                await read_content(world, "n1", name)
+
+        await world.import_many("n0", names, 10)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(read_all)
+            await trio.sleep(1)
+            with intercept_requests(world, "n0", RecallLeaseRequest, confirm_late):
+                await put(world, names[0], b"second")
+            nursery.cancel_scope.cancel()
+        metrics = world.node("n0").metrics
+        assert metrics.value("read_leases_returned") + metrics.value("read_leases_waited_out") == 1
+
+    run_in_cluster(test, nodes=2)
+
+
+def test_folder_is_not_vacant_while_a_deletion_in_it_is_recorded():
+    async def test(world):
+        await put(world, "tree/0", b"a")
+        await world.delete("n0", "tree/0")
+        await world.import_tree("n0", "tree", FILES)
+        await read_often(world, "n1", "tree/0")
+        assert await count_lookups(world, "n1", "tree/0") == 0
+        assert await count_lookups(world, "n1", "tree/1") >= 1
 
     run_in_cluster(test)
 

@@ -37,6 +37,9 @@ What could break it
 - *A name expires, which is no write.* A lease vouches only for names that outlive it by the clock
   of every grantor.
 
+A provisional write is no vote, so the argument does not cover it. A scheduler recalls its own
+grants before it accepts the offer of one. Those of the schedulers that are offline run out.
+
 A machine whose clocks all stop, such as a frozen virtual machine, cannot know that time has passed.
 It uses the rest of its lease when it resumes.
 """

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from math import inf
@@ -28,7 +28,7 @@ MAX_GRANTS = 16_384
 EXPIRED_GRANT_TTL_S = 3600.0
 """How long an expired grant can be renewed, so that its holder keeps what it knows."""
 FOLDER_PAUSE_S = 2 * READ_LEASE_S
-"""A folder gets no grant for this long after a recall, so that few of its writes pay for one."""
+"""The folders of a write get no grant for this long after a recall, so that few writes need one."""
 RECALL_RETRY_INTERVAL_S = 0.15
 
 RingId = tuple[int, int]
@@ -67,6 +67,7 @@ class LeaseGrantor:
         self._paused_folders = TTLCache[str, None](MAX_GRANTS, FOLDER_PAUSE_S, trio.current_time)
         self._silent_nodes = FIFOCache[NodeId, None](MAX_GRANTS)
         """The nodes that have let a write wait, and have not confirmed a recall since."""
+        self._paused_until = -inf
         self._forgotten_until = -inf
         self._bound_until = -inf
 
@@ -106,7 +107,7 @@ class LeaseGrantor:
             self._ring_id = ring_id
         if lessee.node in self._silent_nodes:
             raise Busy("cannot grant a lease: the node does not confirm recalls")
-        if folder in self._paused_folders:
+        if folder in self._paused_folders or trio.current_time() < self._paused_until:
             raise Busy("cannot grant a lease: one was recalled a moment ago")
         grant = self._by_folder.get(folder, {}).get(lessee) or self._add_grant(lessee, folder)
         if grant.is_recalled:
@@ -126,26 +127,34 @@ class LeaseGrantor:
         self._by_expiry[grant] = None
         return grant
 
-    def list_contradicted(self, ring_id: RingId, changed_names: Iterable[str]) -> list[Grant]:
-        """Return the grants to recall before we act for a ring, and change some names."""
-        if not self or ring_id != self._ring_id:
-            return list(self._by_expiry)
+    async def recall(self, ring_id: RingId, changed_names: Iterable[str]) -> bool:
+        """End the grants that it would contradict to act for a ring, and to change some names.
+
+        Return whether any was in force. If none was, this is no checkpoint.
+        """
+        if not self:
+            return False
         folders = {
             folder: None for name in changed_names for folder in (name, *list_parent_names(name))
         }
-        return [grant for folder in folders for grant in self._by_folder.get(folder, {}).values()]
-
-    async def recall(self, grants: Sequence[Grant]) -> bool:
-        """End `grants`, and return whether any was in force. Others may be made meanwhile."""
+        is_other_ring = ring_id != self._ring_id
+        grants = list(self._by_expiry) if is_other_ring else self._list_grants(folders)
         for grant in grants:
             self._remove_if_expired(grant)
         in_force = [grant for grant in grants if grant in self._by_expiry]
+        if not in_force:
+            return False
+        # Otherwise a reader could get another lease meanwhile, and the request would wait again.
+        self._paused_folders.update(folders)
+        if is_other_ring:
+            self._paused_until = trio.current_time() + READ_LEASE_S
         for grant in in_force:
             grant.is_recalled = True
-            self._paused_folders[grant.folder] = None
-        if in_force:
-            await for_each_concurrent(in_force, self._recall_one)
-        return bool(in_force)
+        await for_each_concurrent(in_force, self._recall_one)
+        return True
+
+    def _list_grants(self, folders: Iterable[str]) -> list[Grant]:
+        return [grant for folder in folders for grant in self._by_folder.get(folder, {}).values()]
 
     async def _recall_one(self, grant: Grant) -> None:
         with trio.move_on_at(grant.expires_at) as wait:
