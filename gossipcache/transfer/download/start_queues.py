@@ -12,6 +12,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
+import trio
+
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.net.interface import RoundTrips
 from gossipcache.system.work_queue import Job, WorkQueue
@@ -48,8 +50,10 @@ class StartQueues:
     async def enter(self, job: Job, reference: Reference) -> None:
         """Wait for a turn at the least busy holder. Call `leave` even if this is cancelled."""
         self.leave(job)
-        # The schedulers list only the holders of the current version.
-        holders = await self.find_holders(reference.task_id) if reference.is_current else ()
+        holders: Sequence[NodeId] = ()
+        if reference.is_current:  # The schedulers list only the holders of that version.
+            with trio.move_on_after(START_PATIENCE_S):
+                holders = await self.find_holders(reference.task_id)
         holder = min(holders, key=self._job_counts.__getitem__, default=reference.signed.publisher)
         await self._assign(job, holder).enter(job)
 
