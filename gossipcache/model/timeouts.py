@@ -20,3 +20,6 @@ LONG_POLL_TIMEOUT_S = 30.0
 
 PIECE_TIMEOUT_S = 30.0
 """The base timeout for downloading one piece, to which its expected transfer time is added."""
+
+LOCATION_LIFETIME_S = 10.0
+"""How long a client reads a file from the store before it tells the node that it still does."""

@@ -12,8 +12,10 @@ from typing import BinaryIO
 import pytest
 
 from gossipcache import Cache
+from gossipcache.client.file import MAX_DIRECT_RUN_BYTES
 from gossipcache.daemon import api
 from gossipcache.errors import EntryNotFound, IntegrityError
+from gossipcache.node.references.reconciler import MAX_SUPERSEDED_VERSIONS
 from gossipcache.protocol.blob import LARGE_FILE_BYTES
 from gossipcache.requests import LocationRequest, TaskQuery
 from tests.e2e.cluster import wait_until
@@ -82,7 +84,8 @@ def test_members_segments_and_packed_files_are_read_directly(
         reads = daemon.log_reads()
         with cache.open(path, whole=False) as file:
             check_reads(file, files[path[-1]])
-        assert len(reads) == 2, path
+        is_streamed = sizes[path[-1]] > MAX_DIRECT_RUN_BYTES
+        assert len(reads) == 2 + is_streamed, path
 
 
 @pytest.mark.parametrize("was_verified", [False, True])
@@ -147,6 +150,27 @@ def test_direct_reads_count_as_use_of_replaced_version(
         time.sleep(1.1)
         assert read_at(file, 3 * MIB) == content[3 * MIB :][:1000]
     assert catalog.get_last_use(catalog.get_blob(blob_id)) > used_at
+
+
+def test_reader_keeps_its_version_through_many_replaces(
+    daemon: EmbeddedDaemon, cache: Cache, content: bytes
+) -> None:
+    with cache.open("x") as file:
+        for number in range(2 * MAX_SUPERSEDED_VERSIONS):
+            offset = (number % 4 + 1) * MIB
+            assert read_at(file, offset) == content[offset : offset + 1000]
+            cache.import_bytes(b"%d" % number, "x", replace=True)
+            time.sleep(0.05)
+
+
+def test_long_read_in_order_survives_deletion(daemon: EmbeddedDaemon, cache: Cache) -> None:
+    content = os.urandom(64 * MIB)
+    daemon.put("x", content)
+    with cache.open("x") as file:
+        parts = [file.read(MIB) for _ in range(20)]
+        cache.delete("x")
+        parts += iter(lambda: file.read(MIB), b"")
+    assert b"".join(parts) == content
 
 
 def test_node_serves_reads_on_shared_socket(daemon: EmbeddedDaemon, content: bytes) -> None:
