@@ -25,7 +25,7 @@ from gossipcache.errors import (
 )
 from gossipcache.node.commands import read_batch
 from gossipcache.node.commands.read import TaskReader
-from gossipcache.requests import BatchReadRequest, OverviewRequest, Request
+from gossipcache.requests import BatchReadRequest, OverviewRequest, Request, TaskQuery
 from gossipcache.testing import cluster
 from tests.e2e.cluster import wait_until
 from tests.embedded import EmbeddedDaemon, read_metrics
@@ -187,6 +187,28 @@ def test_hit_is_answered_in_one_step_of_the_event_loop(
         getattr(cache, method)("x")
 
     assert suspensions.count(True) <= 2, "only a lease's renewal may wait"
+
+
+@pytest.mark.slow
+def test_hit_in_a_directory_looks_at_no_other_segment(daemon, cache, tmp_path, monkeypatch):
+    files = {str(number): Random(number).randbytes(200_000) for number in range(400)}
+    cache.import_file(write_files(tmp_path / "set", files))
+    cache.read("set/0")
+    store = daemon.node.services.store
+    blob = store.catalog.get_blob(daemon.node.services.resolver.get_local(TaskQuery("set")).blob_id)
+    assert len(blob.segments) > 2
+    checked = []
+    stat_number = store.files.stat_number
+    monkeypatch.setattr(store.files, "stat_number", lambda n: checked.append(n) or stat_number(n))
+
+    assert cache.read_many(["set/200"]) == (files["200"],)
+    assert checked == []
+
+    for segment in blob.segments:
+        Path(store.files.get_path(segment.file_number)).unlink()
+    with pytest.raises(PartialFailure):
+        cache.read_many(["set/300"], timeout_s=2)
+    assert store.catalog.get_blob(blob.blob_id).state != "complete"
 
 
 def test_fsspec_does_not_wait_for_dead_holder(tmp_path: Path) -> None:

@@ -17,6 +17,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import lru_cache
 from itertools import islice
 from pathlib import PurePath
 from typing import Final, Literal, TypeVar
@@ -47,7 +48,8 @@ lazy         Like `best_effort`, without the sync.
 _K = TypeVar("_K")
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode_blob = msgspec.msgpack.Decoder(Blob).decode
+_decode_blob = lru_cache(32)(msgspec.msgpack.Decoder(Blob).decode)
+"""A read looks its blob up several times, and the row of a large directory is long."""
 _decode_references = msgspec.msgpack.Decoder(tuple[Reference, ...]).decode
 _decode_deletion = msgspec.msgpack.Decoder(Deletion).decode
 

@@ -227,6 +227,10 @@ class ContentFiles:
         for file in self._detached.values():
             file.close()
 
+    @property
+    def has_detached(self) -> bool:
+        return bool(self._detached)
+
     def is_detached(self, number: int) -> bool:
         return number in self._detached
 
