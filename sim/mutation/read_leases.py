@@ -8,7 +8,7 @@ READ_LEASE_MUTANTS = (
     Mutant(
         name="lease-not-recalled",
         breaks="a reader with a lease gets the old content after a replace",
-        module="gossipcache.dht.records.server",
+        module="gossipcache.dht.records.read_leases.server",
         old="yield record.last_manifest.manifest.cid",
         new="yield from ()",
         scenarios=("read-leases",),
@@ -24,8 +24,8 @@ READ_LEASE_MUTANTS = (
     Mutant(
         name="lease-forgotten-by-restart",
         breaks="a reader gets the old content after the schedulers have restarted",
-        module="gossipcache.dht.records.server",
-        old="self._grantor.assume_forgotten_grants()",
+        module="gossipcache.dht.records.read_leases.server",
+        old="self.grantor.assume_forgotten_grants()",
         new="pass",
         scenarios=("read-leases-schedulers",),
     ),

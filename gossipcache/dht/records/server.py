@@ -13,7 +13,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from contextlib import ExitStack, asynccontextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 from heapq import nlargest
@@ -57,6 +57,7 @@ from gossipcache.dht.records.proposer import (
     make_quorum_lost_error,
 )
 from gossipcache.dht.records.read_leases.grantor import LeaseGrantor, Lessee
+from gossipcache.dht.records.read_leases.server import LeaseServer
 from gossipcache.dht.records.reconfiguration import Reconfigurer, SchedulerView
 from gossipcache.dht.records.round_trips import MAX_ROUND_TRIP_S, RoundTripEstimator
 from gossipcache.dht.records.task_record import (
@@ -261,6 +262,9 @@ class RecordServer:
             self.acceptor,
             self.dependencies.on_disk_fault,
         )
+        self._leases = LeaseServer(
+            self._grantor, self.acceptor, self._log, self._names, self.env.wall_time
+        )
         self._proposer = Proposer(self.acceptor, self, self.env.rng)
         self._unreported_changes: list[TaskId] = []
         """The transferred records and expired offers that have yet to be reported."""
@@ -284,8 +288,7 @@ class RecordServer:
         try:
             self.is_loading = True
             await self._log.open()
-            if self.acceptor.state.may_have_leases:
-                self._grantor.assume_forgotten_grants()
+            self._leases.on_journal_loaded()
             is_alone = self.acceptor.ring.members == (self.me,)
             # On a first join, our own epoch must not compete with the cluster's.
             if self._is_journal_void or (is_alone and self.dependencies.is_first_join()):
@@ -488,11 +491,8 @@ class RecordServer:
         self._check_can_vote()
         if peer.node_id != self.me:
             self._contact.record_request()
-        has_waited = False
-        if isinstance(message, PaxosAcceptRequest | StateTransferRequest | RingExchangeRequest):
-            iter_names = partial(self._iter_changed_names, message)
-            has_waited = await self._recall_leases(message.ring, iter_names)
-            self._check_can_vote()
+        has_waited = await self._leases.recall_for_request(message)
+        self._check_can_vote()
         proposals = message.proposals if isinstance(message, PaxosAcceptRequest) else ()
         before = {
             proposal.key: self.acceptor.get_register(proposal.key)
@@ -601,7 +601,7 @@ class RecordServer:
             await trio.sleep(REPAIR_INTERVAL_S)
             await self._update_names()
             await self._expire_offers()
-            await self._expire_leases()
+            await self._leases.expire()
             if not self._reconfigurer.is_stable:
                 self.trigger_reconfiguration()  # A Paxos response may have revealed a newer ring.
             if self._reconfigurer.list_offline_members():
@@ -632,58 +632,6 @@ class RecordServer:
                         register, self._get_cluster_time() - TOMBSTONE_RETENTION_S
                     ),
                 )
-
-    # Read leases
-
-    async def _handle_lease(self, peer: Peer, message: ReadLeaseRequest) -> ReadLeaseResponse:
-        lessee = Lessee(peer.node_id, message.process)
-        await self._grantor.probe_if_silent(lessee)
-        self._check_can_vote()  # Until the start is complete, a thread loads the journal.
-        await self._update_names()
-        ring = self.acceptor.ring
-        if self.me not in ring.members or not self.acceptor.state.is_ready or self.is_degraded:
-            raise NotReady("cannot grant a lease: the scheduler cannot vouch for its records")
-        response = ReadLeaseResponse(
-            grant_id=self._grantor.grant(lessee, message.folder, ring.ring_id),
-            ring=ring,
-            is_vacant=self._names.is_vacant(message.folder),
-            wall_s=int(self.env.wall_time()),
-        )
-        if peer.node_id != self.me:
-            self.acceptor.set_may_have_leases(True)
-        await self._log.commit()
-        return response
-
-    async def _recall_leases(
-        self, ring: VersionedRing, iter_changed_names: Callable[[], Iterable[str]]
-    ) -> bool:
-        """End the leases that a request contradicts, and return whether there were any.
-
-        Act on the request before the next checkpoint, at which a new lease could be granted.
-        """
-        has_waited = await self._grantor.wait_for_forgotten_grants()
-        while await self._grantor.recall(
-            max(ring.ring_id, self.acceptor.ring.ring_id), iter_changed_names()
-        ):
-            has_waited = True
-        return has_waited
-
-    def _iter_changed_names(self, message: Message) -> Iterator[str]:
-        """Yield the names that a request gives another value. A purge changes no answer."""
-        for proposal in message.proposals if isinstance(message, PaxosAcceptRequest) else ():
-            is_repair = proposal.value == self.acceptor.get_register(proposal.key).value
-            if is_repair or proposal.key == NEXT_RING_KEY:
-                continue
-            record = decode_record(proposal.value)
-            if record is not None:
-                yield record.last_manifest.manifest.cid
-
-    async def _expire_leases(self) -> None:
-        self._grantor.purge()
-        if self.acceptor.state.may_have_leases and not (self._grantor.is_bound or self._log.fault):
-            self.acceptor.set_may_have_leases(False)  # The next start need not wait.
-            with suppress(NoSpace, OSError):  # The log reports a fault itself.
-                await self._log.commit()
 
     # Degraded records
 
@@ -758,8 +706,7 @@ class RecordServer:
         manifests = (
             item.manifest if isinstance(item, SignedTombstone) else item for item in writes
         )
-        names = [signed.manifest.cid for signed in manifests]
-        await self._recall_leases(self.acceptor.ring, lambda: names)
+        await self._leases.recall_for_offers([signed.manifest.cid for signed in manifests])
         accepted = [
             write.task_id
             for write, offer in zip(writes, message.offers, strict=True)
@@ -812,6 +759,16 @@ class RecordServer:
         """
         if self._log.fault and any(self.dependencies.view.list_live()):
             raise NotReady(f"the scheduler's disk is {self._log.fault}")
+
+    async def _handle_lease(self, peer: Peer, message: ReadLeaseRequest) -> ReadLeaseResponse:
+        lessee = Lessee(peer.node_id, message.process)
+        await self._grantor.probe_if_silent(lessee)
+        self._check_can_vote()  # Until the start is complete, a thread loads the journal.
+        await self._update_names()
+        is_voter = self.me in self.acceptor.ring.members and self.acceptor.state.is_ready
+        if not is_voter or self.is_degraded:
+            raise NotReady("cannot grant a lease: the scheduler cannot vouch for its records")
+        return await self._leases.grant(lessee, message.folder)
 
     async def _handle_watch(self, _peer: Peer, message: WatchRecordRequest) -> WatchRecordResponse:
         key = message.task_id

@@ -7,7 +7,7 @@ below it.
 2. It goes on reading from a quorum. If all *voters* of a read had granted before it began, the node
    keeps the result.
 3. Before a scheduler says anything that contradicts its vote, it recalls its grant, and waits until
-   the holder has confirmed that or the grant has expired (`grantor`).
+   the holder has confirmed that or the grant has expired (`server`, `grantor`).
 
 Why this is safe
 ----------------

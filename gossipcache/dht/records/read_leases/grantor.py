@@ -68,7 +68,8 @@ class LeaseGrantor:
         self._silent_nodes = FIFOCache[NodeId, None](MAX_GRANTS)
         """The nodes that have let a write wait, and have not confirmed a recall since."""
         self._paused_until = -inf
-        self._forgotten_until = -inf
+        self.forgotten_until = -inf
+        """When the grants of an earlier process expire, which nobody can recall."""
         self._bound_until = -inf
 
     def __len__(self) -> int:
@@ -81,14 +82,7 @@ class LeaseGrantor:
 
     def assume_forgotten_grants(self) -> None:
         """Act as if an earlier process had just granted a lease on every folder."""
-        self._forgotten_until = self._bound_until = trio.current_time() + READ_LEASE_S
-
-    async def wait_for_forgotten_grants(self) -> bool:
-        """Wait until they have expired, and return whether that was necessary."""
-        if trio.current_time() >= self._forgotten_until:
-            return False
-        await trio.sleep_until(self._forgotten_until)
-        return True
+        self.forgotten_until = self._bound_until = trio.current_time() + READ_LEASE_S
 
     async def probe_if_silent(self, lessee: Lessee) -> None:
         """Find out whether a node that has missed a recall can hear one again."""
