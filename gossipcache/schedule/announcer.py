@@ -399,7 +399,8 @@ class Announcer:
 
 def _is_small_copy(entry: AnnouncedTask) -> bool:
     """Return whether another node has the content too, and no swarm waits for ours."""
-    return entry.is_current and entry.complete and entry.piece_count <= 1 and not entry.is_original
+    is_finished_download = entry.complete and not entry.is_original
+    return is_finished_download and entry.is_current and entry.piece_count <= 1
 
 
 @lru_cache(maxsize=4096)

@@ -51,6 +51,9 @@ class ReadLease:
     ends_by_wall_s: float = inf
     """A Unix time that no grantor's clock reaches before the lease expires."""
 
+    def is_in_force(self, now: float) -> bool:
+        return now < self.expires_at
+
 
 @dataclass
 class LeaseHolder:
@@ -84,8 +87,15 @@ class LeaseHolder:
     def find_lease(self, name: str) -> ReadLease | None:
         """Return the narrowest lease in force that covers `name`."""
         now = self.env.boot_time()
-        leases = map(self._leases.get, (name, *list_parent_names(name)))
-        return next((lease for lease in leases if lease and now < lease.expires_at), None)
+        for folder in (name, *list_parent_names(name)):
+            lease = self._find_in_force(folder, now)
+            if lease is not None:
+                return lease
+        return None
+
+    def _find_in_force(self, folder: str, now: float) -> ReadLease | None:
+        lease = self._leases.get(folder)
+        return lease if lease is not None and lease.is_in_force(now) else None
 
     def keep_read(self, lease: ReadLease, task_id: TaskId, read: Confirmed) -> None:
         """Keep the result of a read that began after `find_lease` had returned `lease` for it."""
@@ -95,7 +105,7 @@ class LeaseHolder:
     def is_current(self, task_id: TaskId, signed: SignedManifest | None) -> bool:
         """Return whether a quorum read would return `signed` now. None means a missing task."""
         lease, kept_hash = self._kept_reads.get(task_id, (None, None))
-        if lease is None or self.env.boot_time() >= lease.expires_at:
+        if lease is None or not lease.is_in_force(self.env.boot_time()):
             return False
         if signed is None:
             return kept_hash is None
@@ -103,8 +113,8 @@ class LeaseHolder:
 
     def is_vacant(self, folder: str) -> bool:
         """Return whether a quorum read would find no name below `folder` now."""
-        lease = self._leases.get(folder)
-        return lease is not None and lease.is_vacant and self.env.boot_time() < lease.expires_at
+        lease = self._find_in_force(folder, self.env.boot_time())
+        return lease is not None and lease.is_vacant
 
     # Getting leases
 
@@ -118,10 +128,10 @@ class LeaseHolder:
             self._read_counts.clear()
             self._counts_expire_at = now + READ_LEASE_S
         for folder in folders:
-            lease = self._leases.get(folder)
             if folder in self._requests:
                 return
-            if lease is not None and now < lease.expires_at:
+            lease = self._find_in_force(folder, now)
+            if lease is not None:
                 self._read_counts[folder] += 1
                 if lease.expires_at - now < USABLE_S / 2:
                     self._request_if_worthwhile(folder)
