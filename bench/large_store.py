@@ -14,7 +14,7 @@ from bench.measure import MIB
 from bench.nodes import NodeProcess, run_node, wait_for_members
 from bench.report import BenchmarkParams, Figure, Report
 from gossipcache import Cache
-from gossipcache.client.api import ControlClient
+from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import NoSpace
 from gossipcache.home.directory import Home
 from gossipcache.requests import StatusRequest

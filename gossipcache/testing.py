@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from gossipcache.client.autostart import build_python_path, freeze_gc_after_imports
-from gossipcache.client.cache import Cache
+from gossipcache.client.library.cache import Cache
 from gossipcache.errors import GossipcacheError, NodeUnreachable
 from gossipcache.home.directory import Home
 from gossipcache.model.results import NodeStatus

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import closing
 from typing import Any
 
-from gossipcache.client.api import ControlClient, Fields, _parse_json_object
+from gossipcache.client.transport.api import ControlClient, Fields, _parse_json_object
 
 
 def call_api(

@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from gossipcache.admin.gateway_settings import select_settings
 from gossipcache.admin.reachability import can_reach, listen_like_node, make_isolation_error
-from gossipcache.client.api import ControlClient
+from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import (
     Conflict,
     GossipcacheError,

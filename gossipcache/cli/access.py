@@ -20,7 +20,7 @@ from gossipcache.cli.options import (
     yes_option,
 )
 from gossipcache.cli.output import format_fields, format_task_names
-from gossipcache.client.api import ControlClient
+from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import GossipcacheError, Interrupted, UsageError
 from gossipcache.home.private_files import read_key_seed, write_private_file
 from gossipcache.model.ids import parse_node_id, selector_matches_node

@@ -21,9 +21,9 @@ import click
 
 from gossipcache.cli.options import GlobalOptions, format_examples, global_options, request_options
 from gossipcache.cli.output import adapt_to_shell, format_record_health
-from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import read_settings
-from gossipcache.client.maintenance import find_outdated_node
+from gossipcache.client.commands.maintenance import find_outdated_node
+from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import (
     GossipcacheError,
     IntegrityError,

@@ -43,18 +43,19 @@ from gossipcache.cli.output import (
     print_stderr,
 )
 from gossipcache.cli.output_paths import check_output_path
-from gossipcache.client.api import ControlClient
-from gossipcache.client.export.command import build_export_request, export
-from gossipcache.client.export.destination import is_stdout
-from gossipcache.client.http import PipeChunk
-from gossipcache.client.name_lookup import look_up_name, strip_trailing_slash
-from gossipcache.client.sources import (
+from gossipcache.client.commands.export.command import build_export_request, export
+from gossipcache.client.commands.export.destination import is_stdout
+from gossipcache.client.commands.import_.command import import_path
+from gossipcache.client.commands.import_.sources import (
     IDLE_POLL_INTERVAL_MS,
     ImportSource,
     check_stdin_not_at_eof,
     check_unique_names,
     choose_name,
 )
+from gossipcache.client.commands.name_lookup import look_up_name, strip_trailing_slash
+from gossipcache.client.transport.api import ControlClient
+from gossipcache.client.transport.http import PipeChunk
 from gossipcache.errors import (
     EntryNotFound,
     GossipcacheError,
@@ -139,7 +140,7 @@ def import_command(
         if paths == ("-",):
             result = client.upload(requests[0], _iter_stdin_chunks(bar), bar)
         else:
-            result = client.import_path(requests[0], bar, path_filter)
+            result = import_path(client, requests[0], bar, path_filter)
     _print_import_result(options, paths[0], requests[0], result)
 
 
@@ -218,7 +219,7 @@ def _export_to_hosts(
     options: GlobalOptions, request: ExportRequest, target: str, hosts: tuple[str, ...]
 ) -> None:
     from gossipcache.cli.send import list_hosts, show_hosts
-    from gossipcache.client.remote_export.command import RemoteExport
+    from gossipcache.client.commands.remote_export.command import RemoteExport
 
     client, names = options.connect(), list_hosts(hosts, None)
     check_output_path(options, request.task.cid, target, hosts=names)
@@ -331,7 +332,7 @@ def _delete_prefix(
     may_prompt: bool,
     timeout_s: float,
 ) -> None:
-    from gossipcache.client.prefix_delete import plan_deletion, run_deletion
+    from gossipcache.client.commands.prefix_delete import plan_deletion, run_deletion
 
     client = options.connect()
     result, error = plan_deletion(client, prefix, keep_last), None
@@ -474,10 +475,10 @@ def _import_batch(
     """Run `requests` together, and return a result or an error for each."""
     if len(requests) == 1:
         try:
-            return [client.import_path(requests[0], bar, path_filter)]
+            return [import_path(client, requests[0], bar, path_filter)]
         except GossipcacheError as error:
             return [error]
-    from gossipcache.client.batches import import_files  # Its thread pool is slow to load.
+    from gossipcache.client.commands.batches import import_files  # Its thread pool is slow to load.
 
     return import_files(client, requests, has_all_options=True)
 

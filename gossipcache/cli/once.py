@@ -20,13 +20,13 @@ from gossipcache.cli.options import (
 )
 from gossipcache.cli.output import format_task_name
 from gossipcache.cli.output_paths import check_output_path
-from gossipcache.client.export.command import build_export_request, export
-from gossipcache.client.export.destination import (
+from gossipcache.client.commands.export.command import build_export_request, export
+from gossipcache.client.commands.export.destination import (
     check_destination,
     is_stdout,
     is_stream,
 )
-from gossipcache.client.once import get_or_create, save_private_result
+from gossipcache.client.commands.once import get_or_create, save_private_result
 from gossipcache.errors import GossipcacheError, UsageError, explain_process_limits
 from gossipcache.model.results import ExportResult
 from gossipcache.requests import NAME_FLAGS, ExportRequest, ImportRequest, TaskQuery

@@ -8,7 +8,7 @@ import click
 from click.core import ParameterSource
 
 from gossipcache.cli.options import GlobalOptions
-from gossipcache.client.export.member_paths import check_not_member
+from gossipcache.client.commands.export.member_paths import check_not_member
 from gossipcache.model.hints import format_command
 
 _REWRITTEN = ("cid", "target", "hosts")

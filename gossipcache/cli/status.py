@@ -21,8 +21,8 @@ from gossipcache.cli.output import (
     format_task_name,
     format_usage,
 )
-from gossipcache.client.api import ControlClient
-from gossipcache.client.maintenance import collect_status
+from gossipcache.client.commands.maintenance import collect_status
+from gossipcache.client.transport.api import ControlClient
 from gossipcache.home.directory import SYSTEM_SOCKET
 from gossipcache.model.ids import MIRROR_PREFIX
 from gossipcache.model.results import MemberInfo, NodeStatus, StatusResult, TransferInfo

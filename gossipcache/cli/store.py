@@ -20,7 +20,7 @@ from gossipcache.cli.output import (
     format_table,
     format_task_name,
 )
-from gossipcache.client.api import ControlClient
+from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import IntegrityError, PartialFailure, from_code
 from gossipcache.model.results import ClusterEntry, ClusterTasks, GcResult, UsageRow, VerifyResult
 from gossipcache.model.units import (
@@ -126,7 +126,7 @@ def gc_command(options: GlobalOptions, /, **flags: bool) -> None:
 
     The users of a system-wide node can remove only their own checkouts (exit code 10).
     """
-    from gossipcache.client.maintenance import collect_garbage
+    from gossipcache.client.commands.maintenance import collect_garbage
 
     request = GcRequest(**flags)
     result, refusal = collect_garbage(options.connect(), options.open_checkouts(), request)

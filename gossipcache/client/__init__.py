@@ -1,7 +1,11 @@
-"""The Python library, and the client side of each command.
+"""Everything that runs in the caller's process, and with the caller's permissions.
 
-Start with `cache.Cache`, the public API, which `async_cache` and `fsspec` wrap. It calls a node
-through `api.ControlClient`, which runs on the minimal HTTP client in `http`; `autostart` finds or
-starts that node. Files are opened in the caller's process and with the caller's permissions: see
-`sources` for imports and `export` for exports.
+Each package imports only those below it:
+
+- `fsspec`: the file system for `gossipcache://` URLs.
+- `library`: `Cache`, `AsyncCache` and their files. Start here.
+- `commands`: the client side of each command, which the CLI shares with the library.
+- `checkouts`: the read-only copies that `Cache.get` returns.
+- `autostart`: finding the node, or starting it.
+- `transport`: requests to the node, over its Unix socket.
 """

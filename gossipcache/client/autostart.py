@@ -21,9 +21,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-from gossipcache.client.api import ControlClient
-from gossipcache.client.deadline import Deadline
-from gossipcache.client.warnings import warning_handler
+from gossipcache.client.transport.api import ControlClient
+from gossipcache.client.transport.deadline import Deadline
+from gossipcache.client.transport.warnings import warning_handler
 from gossipcache.errors import (
     GossipcacheError,
     HomeInUse,

@@ -20,9 +20,9 @@ import trio
 
 from gossipcache.auth.credentials import Credentials
 from gossipcache.auth.trust import LOOPBACK_CLUSTER
-from gossipcache.client.arguments import AnyPath
 from gossipcache.client.autostart import read_settings
-from gossipcache.client.checkout_cache import CheckoutCache, list_task_ids
+from gossipcache.client.checkouts.cache import CheckoutCache, list_task_ids
+from gossipcache.client.library.arguments import AnyPath
 from gossipcache.daemon.listeners import ControlServer
 from gossipcache.dht.records.wal import format_journal_name
 from gossipcache.errors import GossipcacheError, NotPermitted, UsageError, from_os_error
@@ -41,7 +41,7 @@ from gossipcache.system.real_env import create_real_env
 from gossipcache.system.sockets import TrioNetwork
 
 if TYPE_CHECKING:
-    from gossipcache.client.async_cache import AsyncCache
+    from gossipcache.client.library.async_cache import AsyncCache
 
 _log = logging.getLogger(__name__)
 
@@ -226,7 +226,9 @@ async def open_node(
             privileged.
         UsageError: A setting is invalid, or the address is unavailable.
     """
-    from gossipcache.client.async_cache import AsyncCache  # The daemon does not need this import.
+    from gossipcache.client.library.async_cache import (
+        AsyncCache,  # The daemon does not need this import.
+    )
 
     node_home = resolve_home(None if home is None else os.fspath(home))
     flags = {"listen": listen, "join": join, "name": name, **(settings or {})}

@@ -23,8 +23,8 @@ from zlib import crc32
 
 import trio
 
-from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import StartupPipe, open_log, read_settings
+from gossipcache.client.transport.api import ControlClient
 from gossipcache.client.user_service import NO_RESTART_STATUS, UserService
 from gossipcache.daemon.embedded import prepare_home, running_node
 from gossipcache.daemon.listeners import ControlServer, serve_gateway

@@ -15,7 +15,7 @@ import pytest
 from gossipcache.admin import admission as enroll
 from gossipcache.admin.admission import ENROLLMENT_ALPN, join_with_secret, request_admission
 from gossipcache.auth.invites import SIGNED_CLAIMS_BYTES, InviteToken, parse_invite_token
-from gossipcache.client.api import ControlClient
+from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import ClusterMismatch, NodeUnreachable, QuorumLost, TimedOut
 from gossipcache.home.directory import Home
 from gossipcache.model.ids import Address

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from gossipcache.client.api import ControlClient
+from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import Conflict, Interrupted, NodeUnreachable, PartialFailure, UsageError
 from gossipcache.model.results import EntryVersion
 from gossipcache.system.disk import OsDirHandle

@@ -16,7 +16,7 @@ import pytest
 
 from gossipcache import Cache
 from gossipcache.cli.app import cli
-from gossipcache.client.export import writer
+from gossipcache.client.commands.export import writer
 from gossipcache.errors import GossipcacheError, NoSpace, NotPermitted, TimedOut, UsageError
 from gossipcache.model.hints import COMMAND_PATTERN
 from gossipcache.ssh.launcher import Launcher, SshOptions

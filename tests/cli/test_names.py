@@ -14,7 +14,7 @@ import pytest
 from msgspec import structs
 
 from gossipcache.cli.app import main
-from gossipcache.client.api import ControlClient
+from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import (
     EntryNotFound,
     NotPermitted,

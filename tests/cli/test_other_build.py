@@ -41,7 +41,7 @@ def test_library_names_other_build_when_outline_differs(
     (tmp_path / "model").mkdir()
     (tmp_path / "model/weights").write_text("content")
     daemon.cache.import_file(tmp_path / "model")
-    monkeypatch.setattr("gossipcache.client.export.ranges.Outline", int)
+    monkeypatch.setattr("gossipcache.client.commands.export.ranges.Outline", int)
     with pytest.raises(UnsupportedVersion):
         daemon.cache.export("model", tmp_path / "output", include="weights")
 

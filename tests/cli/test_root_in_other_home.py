@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 
 from gossipcache import Cache
-from gossipcache.client.export.delete_guard import check_related
-from gossipcache.client.export.output_cache import OutputStatCache
+from gossipcache.client.commands.export.delete_guard import check_related
+from gossipcache.client.commands.export.output_cache import OutputStatCache
 from gossipcache.errors import GossipcacheError, NotPermitted, UsageError
 from gossipcache.home import default_home
 from gossipcache.home.directory import Home

@@ -17,8 +17,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from gossipcache.client.export.command import build_export_request
-from gossipcache.client.export.output_cache import OutputStatCache
+from gossipcache.client.commands.export.command import build_export_request
+from gossipcache.client.commands.export.output_cache import OutputStatCache
 from gossipcache.errors import Conflict, GossipcacheError, NotPermitted, PartialFailure, UsageError
 from gossipcache.files.dir_handles import DirectoryMoved, DirHandleCache
 from gossipcache.files.reserved_names import staging_dir_name

@@ -17,8 +17,8 @@ import pytest
 from anyio.abc import TaskStatus
 
 from gossipcache import AsyncCache
-from gossipcache.client import async_cache
-from gossipcache.client.file import WRITE_BUFFER_BYTES
+from gossipcache.client.library import async_cache
+from gossipcache.client.library.file import WRITE_BUFFER_BYTES
 from gossipcache.errors import NodeUnreachable, TimedOut
 from gossipcache.home.directory import Home
 from gossipcache.testing import LocalNode, cluster

@@ -28,9 +28,9 @@ import trio
 from msgspec.structs import replace
 
 from gossipcache import AsyncCache, Cache, ImportResult
-from gossipcache.client.api import ControlClient
-from gossipcache.client.arguments import AnyContent
-from gossipcache.client.batches import import_files
+from gossipcache.client.commands.batches import import_files
+from gossipcache.client.library.arguments import AnyContent
+from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import (
     Conflict,
     EntryNotFound,
@@ -578,7 +578,7 @@ def test_import_bytes_refuses_stream_when_positioned_at_end(
 @pytest.mark.slow
 def test_content_parts_do_not_crash_interpreter_when_collected_in_cycle() -> None:
     code = (
-        "import gc, pickle; from gossipcache.client.arguments import iter_content_chunks;"
+        "import gc, pickle; from gossipcache.client.library.arguments import iter_content_chunks;"
         "part = next(iter_content_chunks(b'x')); cycle = [part]; cycle.append(cycle);"
         "del cycle, part; gc.collect()"
     )

@@ -15,10 +15,10 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from gossipcache.client import checkout_repair
-from gossipcache.client.api import ControlClient
-from gossipcache.client.checkout_cache import CheckoutCache
-from gossipcache.client.checkout_repair import EntryStamp
+from gossipcache.client.checkouts import repair as checkout_repair
+from gossipcache.client.checkouts.cache import CheckoutCache
+from gossipcache.client.checkouts.repair import EntryStamp
+from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import Conflict, NodeUnreachable
 from gossipcache.files.stat_cache import COARSE_CLOCK_TICK_NS
 from gossipcache.home.directory import Home

@@ -19,10 +19,11 @@ import trio
 
 from gossipcache import Cache, Progress, send
 from gossipcache.cli.app import main
-from gossipcache.client import api, http, once
-from gossipcache.client.export.command import build_export_request
-from gossipcache.client.export.turns import take_turn
-from gossipcache.client.http import HUNG_NODE_HINT
+from gossipcache.client.commands import once
+from gossipcache.client.commands.export.command import build_export_request
+from gossipcache.client.commands.export.turns import take_turn
+from gossipcache.client.transport import api, http
+from gossipcache.client.transport.http import HUNG_NODE_HINT
 from gossipcache.daemon import listeners
 from gossipcache.errors import TimedOut, UsageError
 from gossipcache.home.directory import Home

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from gossipcache import Cache
-from gossipcache.client.fsspec import CacheFileSystem
+from gossipcache.client.fsspec.filesystem import CacheFileSystem
 from gossipcache.model.warnings import INCOMPLETE_DIGEST_WARNING
 from tests.embedded import EmbeddedDaemon
 

@@ -12,7 +12,7 @@ from typing import BinaryIO
 import pytest
 
 from gossipcache import Cache
-from gossipcache.client.file import MAX_DIRECT_RUN_BYTES
+from gossipcache.client.library.file import MAX_DIRECT_RUN_BYTES
 from gossipcache.daemon import api
 from gossipcache.errors import EntryNotFound, IntegrityError
 from gossipcache.node.references.reconciler import MAX_SUPERSEDED_VERSIONS
@@ -140,7 +140,7 @@ def test_open_file_holds_no_space_when_entry_is_deleted(
 def test_direct_reads_count_as_use_of_replaced_version(
     daemon: EmbeddedDaemon, cache: Cache, content: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossipcache.client.file.LOCATION_LIFETIME_S", 0.1)
+    monkeypatch.setattr("gossipcache.client.library.file.LOCATION_LIFETIME_S", 0.1)
     catalog = daemon.node.services.catalog
     blob_id = daemon.node.services.resolver.get_local(TaskQuery("x")).blob_id
     with cache.open("x") as file:

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from gossipcache.client.api import ControlClient
-from gossipcache.client.export.command import build_export_request
-from gossipcache.client.export.turns import take_turn
+from gossipcache.client.commands.export.command import build_export_request
+from gossipcache.client.commands.export.turns import take_turn
+from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import TimedOut
 from gossipcache.home.file_lock import FileLock
 from gossipcache.model.path_filter import ALL_PATHS, PathFilter

@@ -23,7 +23,7 @@ import pytest
 import trio
 
 from gossipcache import AsyncCache, Cache
-from gossipcache.client.file import MAX_READAHEAD_BYTES, WRITE_BUFFER_BYTES
+from gossipcache.client.library.file import MAX_READAHEAD_BYTES, WRITE_BUFFER_BYTES
 from gossipcache.errors import IntegrityError, Interrupted, NoSpace, UsageError
 from gossipcache.home.directory import Home
 from gossipcache.node.commands.read import TaskReader

@@ -18,8 +18,8 @@ from fsspec.implementations.cached import WholeFileCacheFileSystem
 from fsspec.implementations.local import LocalFileSystem
 from fsspec.tests import abstract
 
-from gossipcache.client.api import ControlClient
-from gossipcache.client.fsspec import CacheFileSystem
+from gossipcache.client.fsspec.filesystem import CacheFileSystem
+from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import (
     Conflict,
     Interrupted,

@@ -12,9 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from gossipcache.client.api import ControlClient
-from gossipcache.client.deadline import Deadline, ResponseDeadline
-from gossipcache.client.http import HttpConnection, MalformedResponse
+from gossipcache.client.commands.import_.command import import_path
+from gossipcache.client.transport.api import ControlClient
+from gossipcache.client.transport.deadline import Deadline, ResponseDeadline
+from gossipcache.client.transport.http import HttpConnection, MalformedResponse
 from gossipcache.errors import Busy, EntryNotFound, GossipcacheError, NodeUnreachable
 from gossipcache.home.directory import Home, short_socket_path
 from gossipcache.httpd.ndjson import encode_line
@@ -230,7 +231,7 @@ def test_connection_is_reusable_after_errors_and_large_responses(tmp_path: Path)
         content = b"".join(client.stream_content(ContentRequest(TaskQuery("x"))))
         assert content == bytes(3_000_000)
         assert client.has_idle_connection()
-        assert client.import_path(ImportRequest(Path(__file__))).size
+        assert import_path(client, ImportRequest(Path(__file__))).size
         assert client.has_idle_connection()
         client.close()
 
@@ -318,7 +319,9 @@ def test_client_falls_back_to_system_node_when_user_runs_none(
 
     own = Home(tmp_path / "own", is_default=True)
     with EmbeddedDaemon(Home(tmp_path / "machine")) as daemon:
-        monkeypatch.setattr("gossipcache.client.http.SYSTEM_SOCKET", daemon.home.control_path)
+        monkeypatch.setattr(
+            "gossipcache.client.transport.http.SYSTEM_SOCKET", daemon.home.control_path
+        )
         assert find_responder(own) == "machine"
         assert find_responder(Home(own.path)) == "none", "an explicit home has no fallback"
         with EmbeddedDaemon(own):

@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from gossipcache.client.api import ControlClient
+from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import Conflict
 from gossipcache.home.directory import Home
 from gossipcache.home.host import get_umask
@@ -32,7 +32,7 @@ def move_small_downloads(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[EmbeddedDaemon]:
     """Yield a node whose leaves are so small that it links `CONTENT` within a directory."""
-    monkeypatch.setattr("gossipcache.client.tree_import.LARGE_FILE_BYTES", 2**20)
+    monkeypatch.setattr("gossipcache.client.commands.import_.tree.LARGE_FILE_BYTES", 2**20)
     with EmbeddedDaemon(Home(tmp_path / "home"), {"transfer.leaf_size_bytes": 2**16}) as running:
         yield running
 

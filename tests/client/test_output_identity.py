@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from gossipcache.client.export.output_identity import OutputIdentity, OutputReplaced
+from gossipcache.client.commands.export.output_identity import OutputIdentity, OutputReplaced
 from gossipcache.errors import Conflict
 from gossipcache.files.staging import StagedEntries
 from tests.e2e.cluster import LIMIT_S

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from gossipcache.client.prefix_delete import plan_deletion
+from gossipcache.client.commands.prefix_delete import plan_deletion
 
 DIGEST = f"sha256:{'0' * 64}"
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from gossipcache import Cache
-from gossipcache.client.fsspec import CacheFileSystem
+from gossipcache.client.fsspec.filesystem import CacheFileSystem
 from tests.embedded import EmbeddedDaemon
 
 MODES = {

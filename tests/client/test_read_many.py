@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from gossipcache import AsyncCache, Cache, requests
-from gossipcache.client.fsspec import CacheFileSystem
+from gossipcache.client.fsspec.filesystem import CacheFileSystem
 from gossipcache.daemon import api
 from gossipcache.errors import (
     EntryNotFound,

@@ -46,7 +46,7 @@ def test_get_replaces_links_of_earlier_build(
 ) -> None:
     daemon.cache.import_file(source, "model")
     with monkeypatch.context() as patch:
-        patch.setattr("gossipcache.client.cache.has_links", lambda _path: False)
+        patch.setattr("gossipcache.client.library.cache.has_links", lambda _path: False)
         assert get_weights(daemon.cache).stat().st_nlink == 2
     assert overwrite_and_get(daemon.cache) == CONTENT
 

@@ -12,8 +12,8 @@ from pathlib import Path, PurePath
 import pytest
 
 from gossipcache import Cache
-from gossipcache.client.arguments import Importable
-from gossipcache.client.sources import ImportSource
+from gossipcache.client.commands.import_.sources import ImportSource
+from gossipcache.client.library.arguments import Importable
 from gossipcache.errors import NotPermitted, UsageError
 from gossipcache.home.directory import short_socket_path
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES

@@ -19,7 +19,8 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from gossipcache.client.api import ControlClient
+from gossipcache.client.commands.import_.command import import_path
+from gossipcache.client.transport.api import ControlClient
 from gossipcache.daemon.listeners import FIRST_REQUEST_GRACE_S, ControlServer
 from gossipcache.errors import (
     EntryNotFound,
@@ -424,10 +425,10 @@ def test_shutdown_interrupts_running_commands(
 @pytest.mark.slow
 def test_descriptor_passing_does_not_leak(client: ControlClient, tmp_path: Path) -> None:
     (tmp_path / "f").write_bytes(b"data")
-    client.import_path(ImportRequest(tmp_path / "f", "x"))
+    import_path(client, ImportRequest(tmp_path / "f", "x"))
     before = len(os.listdir("/proc/self/fd"))
     for _ in range(20):
-        client.import_path(ImportRequest(tmp_path / "f", "x"))
+        import_path(client, ImportRequest(tmp_path / "f", "x"))
         (file,) = fetch_descriptors(client, FETCH)
         assert os.pread(file, 10, 0) == b"data"
         os.close(file)
@@ -453,7 +454,7 @@ def test_passed_descriptor_is_closed_before_response(
     monkeypatch.setattr("gossipcache.daemon.handlers.close_in_thread", close_late)
     path = tmp_path / "f"
     path.write_bytes(b"data")
-    client.import_path(ImportRequest(path, "x"))
+    import_path(client, ImportRequest(path, "x"))
     assert str(path) not in list_open_files(os.getpid())
     settings = {"store.quota_bytes": "64KiB"}
     with EmbeddedDaemon(Home(tmp_path / "full"), settings) as full, path.open("r+b") as room:

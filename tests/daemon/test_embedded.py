@@ -14,8 +14,8 @@ import pytest
 import trio
 
 from gossipcache import Cache, open_node
-from gossipcache.client.arguments import Importable
 from gossipcache.client.autostart import read_settings
+from gossipcache.client.library.arguments import Importable
 from gossipcache.daemon.embedded import running_node
 from gossipcache.daemon.listeners import ControlServer
 from gossipcache.errors import HomeInUse, NodeUnreachable, NotPermitted, PartialFailure, UsageError

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from msgspec import inspect
 
-from gossipcache.client.api import ControlClient
+from gossipcache.client.transport.api import ControlClient
 from gossipcache.daemon.handlers import HANDLERS
 from gossipcache.errors import NotPermitted
 from gossipcache.requests import Request

@@ -16,9 +16,10 @@ from typing import Any
 from urllib.parse import quote
 
 from gossipcache.cli.output import format_json
-from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import wait_until_listening
-from gossipcache.client.export.command import export
+from gossipcache.client.commands.export.command import export
+from gossipcache.client.commands.import_.command import import_path
+from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import NodeUnreachable
 from gossipcache.home.directory import Home
 from gossipcache.model.results import ProgressCallback
@@ -131,7 +132,7 @@ class Node:
         return tasks
 
     def import_file(self, path: Path, cid: str | None = None, **more: Any) -> dict[str, Any]:
-        return _to_json(self.client.import_path(ImportRequest(path, cid, **more)))
+        return _to_json(import_path(self.client, ImportRequest(path, cid, **more)))
 
     def stat(self, cid: str, **more: object) -> dict[str, Any]:
         query = {"timeout_s": LIMIT_S, **more}

@@ -143,7 +143,7 @@ def test_export_continues_when_own_node_restarts(
 def test_export_resumes_after_exporting_node_restarts(
     cluster: Cluster, large_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossipcache.client.export.restarts.RESTART_TIMEOUT_S", 1.0)
+    monkeypatch.setattr("gossipcache.client.commands.export.restarts.RESTART_TIMEOUT_S", 1.0)
     holder, child = cluster.start(2)
     cid = holder.import_file(large_file)["name"]
     target = tmp_path / "out" / "file"

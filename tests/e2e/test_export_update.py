@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from gossipcache.client.export.update import OutputUpdate
+from gossipcache.client.commands.export.update import OutputUpdate
 from gossipcache.errors import Conflict, NodeUnreachable, NoSpace
 from gossipcache.files.old_files import OldFiles
 from gossipcache.model.path_filter import PathFilter
@@ -285,7 +285,7 @@ def test_remove_first_can_be_repeated_after_interruption(
     (lab.output / "onnx").mkdir()
     (lab.output / "onnx/obsolete").touch(0o600)
     with monkeypatch.context() as patch:
-        patch.setattr("gossipcache.client.export.update.fetch_content", interrupt)
+        patch.setattr("gossipcache.client.commands.export.update.fetch_content", interrupt)
         with pytest.raises(KeyboardInterrupt):  # No export has written `onnx`, hence the force.
             lab.export(remove_first=True, delete=True, force=True)
     assert [path.name for path in lab.output.rglob("*")] == ["onnx"]

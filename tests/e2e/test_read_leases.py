@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 
 from gossipcache import Cache
-from gossipcache.client.api import ControlClient
+from gossipcache.client.transport.api import ControlClient
 from gossipcache.home.directory import Home
 from gossipcache.testing import cluster as run_local_cluster
 from tests.control import call_api

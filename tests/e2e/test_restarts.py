@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from gossipcache.client.api import ControlClient
+from gossipcache.client.transport.api import ControlClient
 from gossipcache.home.directory import Home
 from gossipcache.model.results import DrainResult
 from gossipcache.requests import DrainRequest

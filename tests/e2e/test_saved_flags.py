@@ -15,8 +15,8 @@ from gossipcache import Cache
 from gossipcache.cli.app import main
 from gossipcache.cli.node import restart_command, start_command
 from gossipcache.cli.options import global_options
-from gossipcache.client.api import ControlClient
 from gossipcache.client.autostart import read_settings
+from gossipcache.client.transport.api import ControlClient
 from gossipcache.home.directory import Home, parse_ready_line
 from tests.control import call_api
 from tests.e2e.test_restarts import Machine

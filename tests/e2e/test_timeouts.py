@@ -19,7 +19,7 @@ import pytest
 from bench.netns import GOSSIPCACHE_COMMAND
 from gossipcache import Cache
 from gossipcache.cli.doctor import run_checks
-from gossipcache.client import http
+from gossipcache.client.transport import http
 from gossipcache.errors import NodeUnreachable, TimedOut
 from gossipcache.home.directory import Home
 from tests.e2e.cluster import LIMIT_S, Cluster, Node, create_cluster, random_file

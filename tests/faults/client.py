@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 from blake3 import blake3
 
-from gossipcache.client.warnings import warning_handler
+from gossipcache.client.transport.warnings import warning_handler
 from gossipcache.errors import GossipcacheError
 from tests.faults.content import identify_bytes, identify_path, write_content
 from tests.faults.history import (

@@ -7,7 +7,7 @@ from pathlib import Path, PurePath
 
 import pytest
 
-from gossipcache.client.once import save_private_result
+from gossipcache.client.commands.once import save_private_result
 from gossipcache.errors import Conflict
 from gossipcache.system.disk import OsDisk
 

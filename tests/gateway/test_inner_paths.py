@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from gossipcache.client.fsspec import CacheFileSystem
+from gossipcache.client.fsspec.filesystem import CacheFileSystem
 from gossipcache.errors import EntryNotFound, IntegrityError, UsageError
 from gossipcache.testing import cluster
 from tests.fakes.nesting import allow_nested_names

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from gossipcache.client.export.plan import MIN_COMPARED_BYTES, Route
+from gossipcache.client.commands.export.plan import MIN_COMPARED_BYTES, Route
 from gossipcache.errors import Interrupted
 from gossipcache.home.default_home import find_checkout_root
 from gossipcache.home.directory import Home

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 
-from gossipcache.client.export.plan import MIN_COMPARED_BYTES
+from gossipcache.client.commands.export.plan import MIN_COMPARED_BYTES
 from gossipcache.model.config import TransferConfig
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
 from gossipcache.node.names.patch_creation import MIN_PATCHED_LEAVES

@@ -15,8 +15,8 @@ import pytest
 import trio
 
 from gossipcache import AsyncCache
-from gossipcache.client.fsspec import CacheFileSystem
-from gossipcache.client.warnings import warning_handler
+from gossipcache.client.fsspec.filesystem import CacheFileSystem
+from gossipcache.client.transport.warnings import warning_handler
 from gossipcache.errors import EntryNotFound, GossipcacheError, NodeUnreachable, NoSpace, TimedOut
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
 from gossipcache.protocol.messages.transfer import MAX_INLINE_CONTENT_BYTES

@@ -13,7 +13,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 from gossipcache.__main__ import main
-from gossipcache.client.export.plan import Route
+from gossipcache.client.commands.export.plan import Route
 
 _STEP = re.compile(r"the export of '(?P<name>.*)' takes the step (?P<step>\w+):")
 
@@ -33,7 +33,7 @@ class RouteLog:
     @contextmanager
     def record(self) -> Iterator[None]:
         """Log the exports of this process too."""
-        logger = logging.getLogger("gossipcache.client.export")
+        logger = logging.getLogger("gossipcache.client.commands.export")
         old_level = logger.level
         with closing(logging.FileHandler(self._path)) as handler:
             logger.addHandler(handler)

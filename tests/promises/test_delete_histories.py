@@ -27,7 +27,7 @@ from unittest import mock
 import pytest
 
 from gossipcache import Cache
-from gossipcache.client.export.output_cache import OutputStatCache
+from gossipcache.client.commands.export.output_cache import OutputStatCache
 from gossipcache.errors import UsageError
 from gossipcache.files.tree_update import TreeUpdate
 from tests.embedded import EmbeddedDaemon

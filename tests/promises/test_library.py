@@ -18,8 +18,8 @@ import anyio
 import pytest
 
 from gossipcache import AsyncCache, Cache
-from gossipcache.client.api import RESPONSE_GRACE_S
-from gossipcache.client.http import HUNG_NODE_HINT
+from gossipcache.client.transport.api import RESPONSE_GRACE_S
+from gossipcache.client.transport.http import HUNG_NODE_HINT
 from gossipcache.errors import NodeUnreachable, PartialFailure, TimedOut
 from gossipcache.home.directory import Home
 from gossipcache.testing import LocalNode, cluster

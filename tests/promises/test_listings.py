@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 
-from gossipcache.client.fsspec import CacheFileSystem
+from gossipcache.client.fsspec.filesystem import CacheFileSystem
 from gossipcache.errors import NodeUnreachable, NotFound, PartialFailure, TimedOut
 from gossipcache.testing import cluster
 from tests.gateway.conftest import GatewayClient, GatewayResponse

@@ -20,9 +20,9 @@ from unittest import mock
 
 import pytest
 
-from gossipcache.client.export import update
-from gossipcache.client.export.plan import Route
-from gossipcache.client.export.ranges import measure_free_bytes
+from gossipcache.client.commands.export import update
+from gossipcache.client.commands.export.plan import Route
+from gossipcache.client.commands.export.ranges import measure_free_bytes
 from gossipcache.home.directory import Home
 from gossipcache.requests import DeleteRequest, ResolveRequest, StatusRequest, TaskQuery
 from gossipcache.system.daemonize import raise_open_file_limit

@@ -20,10 +20,10 @@ import pytest
 import trio
 
 from gossipcache import Cache
-from gossipcache.client import api
-from gossipcache.client.api import ControlClient
-from gossipcache.client.deadline import Deadline
-from gossipcache.client.http import HUNG_NODE_HINT
+from gossipcache.client.transport import api
+from gossipcache.client.transport.api import ControlClient
+from gossipcache.client.transport.deadline import Deadline
+from gossipcache.client.transport.http import HUNG_NODE_HINT
 from gossipcache.daemon import listeners
 from gossipcache.errors import Busy, NodeUnreachable, TimedOut, make_queue_timeout_error
 from gossipcache.home.directory import Home
@@ -225,7 +225,7 @@ def test_default_timeout_applies_again_when_the_node_hangs_with_a_queue(
     narrow_daemon: EmbeddedDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(api, "RESPONSE_GRACE_S", 0.5)
-    monkeypatch.setattr("gossipcache.client.http.HEALTH_CHECK_INTERVAL_S", 0.5)
+    monkeypatch.setattr("gossipcache.client.transport.http.HEALTH_CHECK_INTERVAL_S", 0.5)
     client, request = ControlClient(narrow_daemon.home), StatRequest(TaskQuery("x"))
     with ThreadPoolExecutor(1) as pool, pause_import(narrow_daemon):
         stat = pool.submit(client.send, request, timeout_s=2.0)

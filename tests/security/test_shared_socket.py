@@ -12,7 +12,7 @@ import pytest
 
 from bench.netns import GOSSIPCACHE_COMMAND
 from gossipcache import Cache
-from gossipcache.client.api import ControlClient
+from gossipcache.client.transport.api import ControlClient
 from gossipcache.daemon.handlers import HANDLERS
 from gossipcache.errors import NotPermitted
 from gossipcache.home.directory import Home

@@ -8,7 +8,7 @@ import pytest
 PROGRAM = """
 import logging
 import gossipcache.sending.temporary_node
-from gossipcache.client.warnings import warning_handler
+from gossipcache.client.transport.warnings import warning_handler
 
 warning_handler.get()("from the library")
 logging.getLogger("gossipcache.node.node").warning("from the temporary node")

@@ -15,7 +15,7 @@ from pathlib import PurePath
 
 from gossipcache.auth import trust
 from gossipcache.auth.credentials import Credentials, encode_credentials
-from gossipcache.client.export.fetching import get_scratch_directory
+from gossipcache.client.commands.export.fetching import get_scratch_directory
 from gossipcache.errors import explain_process_limits
 from gossipcache.model.ids import INVITE_ID_BYTES, derive_node_id
 from gossipcache.node.node import Node

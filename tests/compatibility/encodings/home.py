@@ -13,14 +13,14 @@ from unittest.mock import Mock, patch
 import msgspec
 import trio
 
-from gossipcache.client.checkout_cache import CheckoutCache
-from gossipcache.client.checkout_repair import (
+from gossipcache.client.checkouts.cache import CheckoutCache
+from gossipcache.client.checkouts.repair import (
     DirectoryRecord,
     EntryStamp,
     _load_records,
     _save_records,
 )
-from gossipcache.client.deadline import Deadline
+from gossipcache.client.transport.deadline import Deadline
 from gossipcache.client.user_service import UserService
 from gossipcache.daemon.token_file import parse_token_file
 from gossipcache.dht.membership.member import SavedMember, SavedMembers

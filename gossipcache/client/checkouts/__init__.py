@@ -1,0 +1,1 @@
+"""The read-only files and directories that `Cache.get` returns. Start with `cache`."""

@@ -1,0 +1,322 @@
+"""The read-only files and directories that `Cache.get` returns, shared by all programs of a user.
+
+```
+TASK_ID/DIGEST-SIZE/NAME       the checkout
+TASK_ID/DIGEST-SIZE/.lock      held while it is written or removed; its mtime is the last `get`
+TASK_ID/DIGEST-SIZE/.mtime     the original modification times of its hard links and large files
+TASK_ID/DIGEST-SIZE/.stamps    the state of its entries; see `repair`
+TASK_ID/DIGEST-SIZE/.orphaned  its mtime is when we noticed that the store lacks the content
+```
+
+`Cache.get` documents when a checkout expires. Clients remove their own checkouts, because a
+system-wide node runs as a different user.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import time
+from collections import Counter
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from gossipcache.client.checkouts.repair import repair_checkout, verify_checkout
+from gossipcache.client.transport.api import ControlClient
+from gossipcache.client.transport.caller_errors import convert_os_error
+from gossipcache.client.transport.deadline import Deadline
+from gossipcache.errors import Conflict, GossipcacheError, NoSpace
+from gossipcache.home.file_lock import FileLock
+from gossipcache.model.ids import derive_task_id, is_hex_digest
+from gossipcache.model.results import StoreLookup
+from gossipcache.requests import MAX_BATCH_ENTRIES, LookupRequest, TaskQuery
+
+ORPHAN_TTL_S = 3600.0
+MAX_VERSIONS_PER_TASK = 2
+MAX_TASKS_OVER_QUOTA = 2
+PRUNE_INTERVAL_S = 10.0
+MAX_TASKS_FOR_FULL_SCAN = 100
+_TRASH_PREFIX = ".trash-"
+
+LookUpTasks = Callable[[Sequence[str]], StoreLookup]
+"""Look up task ids, in hex, in the node's store."""
+
+
+@dataclass(frozen=True, slots=True)
+class Checkout:
+    """An on-disk copy of one version of a task, created by `Cache.get`."""
+
+    directory: Path
+    task_id: str
+    digest_prefix: str
+    size_bytes: int
+    last_get_ns: int
+    is_complete: bool
+
+
+class CheckoutCache:
+    """A directory of checkouts."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    def get_or_create(
+        self,
+        task: TaskQuery,
+        size_bytes: int,
+        write: Callable[[Path], object],
+        look_up: LookUpTasks,
+        back_off: Callable[[str], None],
+        before_use: Callable[[Path], None] = lambda _path: None,
+    ) -> Path:
+        """Return the checkout with `task.digest`, and prune expired ones.
+
+        If the checkout is missing or damaged, `write(path)` must durably write a copy to a new
+        path. `before_use` then gets the intact checkout. Other processes and threads wait for both;
+        see `ControlClient.back_off`. Raises `Conflict`, and the errors of these functions.
+        """
+        assert task.digest is not None
+        task_id = derive_task_id(task.cid, task.tag).hex()
+        directory = self.path / task_id / f"{_shorten_digest(task.digest)}-{size_bytes}"
+        path, is_new = directory / _derive_file_name(task.cid), True
+        try:
+            with _lock_checkout_directory(directory, back_off):
+                with suppress(OSError):  # A repair cures some causes, and reports the others.
+                    is_new = not verify_checkout(path)
+                if is_new:
+                    repair_checkout(path, write)
+                    # This records the directories, so that the next call need not examine them.
+                    if not verify_checkout(path):
+                        raise Conflict(
+                            f"cannot check out {task.cid!r}: another program is changing {path}",
+                            "stop that program, or use export() for a copy of your own",
+                        )
+                before_use(path)
+                with suppress(OSError):
+                    _touch(directory / ".lock")
+                    (directory / ".orphaned").unlink()
+        except (NoSpace, OSError) as error:
+            failure = convert_os_error(error) if isinstance(error, OSError) else error
+            if not isinstance(failure, NoSpace):
+                raise failure from error
+            self._prune_after_get(task_id, look_up, is_new=True)
+            raise NoSpace(
+                failure.message,
+                f"free up space on the disk that holds {self.path},"
+                " or use export() with a path on another disk",
+            ) from error
+        self._prune_after_get(task_id, look_up, is_new=is_new, spared=directory)
+        return path
+
+    def _prune_after_get(
+        self, task_id: str, look_up: LookUpTasks, *, is_new: bool, spared: Path | None = None
+    ) -> None:
+        # A scan after every call would make getting many small files quadratic.
+        with suppress(GossipcacheError, OSError):
+            stamp = self.path / ".pruned"
+            is_due = not stamp.exists() or abs(_get_age_s(stamp)) >= PRUNE_INTERVAL_S
+            if is_due or (is_new and len(os.listdir(self.path)) <= MAX_TASKS_FOR_FULL_SCAN):
+                checkouts = self.scan()
+                with suppress(OSError):  # A full disk must not prevent pruning.
+                    _touch(stamp)
+            elif is_new:
+                checkouts = self._scan_task(task_id)
+            else:
+                return
+            expired = _select_expired(checkouts, look_up(list_task_ids(checkouts)))
+            # The checkout that we return looks expired if the disk has failed to record its use.
+            self._remove_checkouts(item for item in expired if item.directory != spared)
+
+    def scan(self) -> list[Checkout]:
+        """Return all checkouts, including those that are still being written."""
+        task_ids = (name for name in _list_directory(self.path) if is_hex_digest(name))
+        return [checkout for task_id in task_ids for checkout in self._scan_task(task_id)]
+
+    def _scan_task(self, task_id: str) -> list[Checkout]:
+        checkouts = []
+        for name in _list_directory(self.path / task_id):
+            match = re.fullmatch("([0-9a-f]+)-([0-9]+)", name)
+            if match is None:
+                continue
+            directory, last_get_ns = self.path / task_id / name, 0
+            with suppress(FileNotFoundError):
+                last_get_ns = (directory / ".lock").stat().st_mtime_ns
+            is_complete = _has_content(directory)
+            checkouts.append(
+                Checkout(directory, task_id, match[1], int(match[2]), last_get_ns, is_complete)
+            )
+        return checkouts
+
+    def prune(self, checkouts: Sequence[Checkout], store: StoreLookup) -> None:
+        """Remove any of `checkouts` that have expired.
+
+        `store` must have been queried after the checkouts were scanned.
+        """
+        self._remove_checkouts(_select_expired(checkouts, store))
+
+    def remove_orphans(self, look_up: LookUpTasks, *, dry_run: bool = False) -> list[Checkout]:
+        """Remove and return all checkouts whose content is not stored as the current version."""
+        checkouts = self.scan()
+        store = look_up(list_task_ids(checkouts))
+        orphans = [checkout for checkout in checkouts if not _is_current(checkout, store)]
+        if not dry_run:
+            self._empty_trash()  # A killed process may have left trash behind.
+            orphans = self._remove_checkouts(orphans)
+        return [checkout for checkout in orphans if checkout.is_complete]
+
+    def remove_all_except(self, task_ids: Container[str], *, dry_run: bool) -> list[Checkout]:
+        """Remove and return the complete checkouts of all other tasks."""
+        complete = [checkout for checkout in self.scan() if checkout.is_complete]
+        others = [checkout for checkout in complete if checkout.task_id not in task_ids]
+        return others if dry_run else self._remove_checkouts(others)
+
+    def remove_task(self, task: TaskQuery) -> None:
+        """Remove all versions of a task."""
+        self._remove_checkouts(self._scan_task(derive_task_id(task.cid, task.tag).hex()))
+
+    def _remove_checkouts(self, checkouts: Iterable[Checkout]) -> list[Checkout]:
+        """Remove the given checkouts, except any used since the scan, and return those removed."""
+        removed = []
+        for checkout in checkouts:
+            directory = checkout.directory
+            give_up = Deadline(0).check
+            with suppress(GossipcacheError, OSError), _lock_checkout_directory(directory, give_up):
+                if not _is_used_since_scan(checkout):
+                    # Rename first, so that `get` never finds a half-removed directory.
+                    directory.rename(self.path / f"{_TRASH_PREFIX}{os.urandom(8).hex()}")
+                    removed.append(checkout)
+                    directory.parent.rmdir()
+        if removed:
+            self._empty_trash()
+        return removed
+
+    def _empty_trash(self) -> None:
+        for name in _list_directory(self.path):
+            if name.startswith(_TRASH_PREFIX):
+                shutil.rmtree(self.path / name, ignore_errors=True)
+
+
+def look_up_tasks(client: ControlClient, task_ids: Sequence[str]) -> StoreLookup:
+    """Query the node for the digests that it stores for each task."""
+    digests: dict[str, str] = {}
+    deleted: tuple[str, ...] = ()
+    superseded: dict[str, tuple[str, ...]] = {}
+    quota_bytes = 0
+    for start in range(0, len(task_ids), MAX_BATCH_ENTRIES):
+        page = client.send(LookupRequest(tuple(task_ids[start : start + MAX_BATCH_ENTRIES])))
+        digests |= page.digests
+        deleted += page.deleted
+        superseded |= page.superseded
+        quota_bytes = page.quota_bytes
+    return StoreLookup(digests, quota_bytes, deleted, superseded)
+
+
+def _select_expired(checkouts: Sequence[Checkout], store: StoreLookup) -> Iterator[Checkout]:
+    """Yield the expired checkouts, and start the grace period for newly orphaned ones."""
+    versions = Counter[str]()
+    over_quota: set[str] = set()
+    free_bytes = store.quota_bytes
+    for checkout in sorted(checkouts, key=lambda checkout: checkout.last_get_ns, reverse=True):
+        if not checkout.is_complete or checkout.task_id in store.deleted:
+            yield checkout
+            continue
+        versions[checkout.task_id] += 1
+        marker = checkout.directory / ".orphaned"
+        is_recent = versions[checkout.task_id] <= MAX_VERSIONS_PER_TASK
+        if _is_current(checkout, store) or (is_recent and _is_superseded(checkout, store)):
+            with suppress(OSError):
+                marker.unlink()
+            free_bytes -= checkout.size_bytes
+            continue
+        # Content larger than the quota is never stored, so its absence means nothing.
+        has_ttl = checkout.size_bytes <= store.quota_bytes or versions[checkout.task_id] > 1
+        if not is_recent or (has_ttl and _start_or_check_grace_period(marker)):
+            yield checkout
+        elif checkout.size_bytes <= free_bytes:
+            free_bytes -= checkout.size_bytes
+        elif checkout.task_id in over_quota or len(over_quota) < MAX_TASKS_OVER_QUOTA:
+            over_quota.add(checkout.task_id)
+        else:
+            yield checkout
+
+
+def _start_or_check_grace_period(marker: Path) -> bool:
+    """Return whether the grace period in `marker` is over, starting it if there is no marker."""
+    with suppress(OSError):
+        if marker.exists():
+            return _get_age_s(marker) >= ORPHAN_TTL_S
+        _touch(marker)
+    return False
+
+
+def _has_content(directory: Path) -> bool:
+    with suppress(FileNotFoundError, NotADirectoryError):
+        return any(not entry.startswith(".") for entry in os.listdir(directory))
+    return False
+
+
+def _is_used_since_scan(checkout: Checkout) -> bool:
+    if not checkout.last_get_ns:  # It had no lock, perhaps because `get` was about to create one.
+        return not checkout.is_complete and _has_content(checkout.directory)
+    return checkout.last_get_ns != (checkout.directory / ".lock").stat().st_mtime_ns
+
+
+def _is_current(checkout: Checkout, store: StoreLookup) -> bool:
+    return _shorten_digest(store.digests.get(checkout.task_id, "")) == checkout.digest_prefix
+
+
+def _is_superseded(checkout: Checkout, store: StoreLookup) -> bool:
+    digests = store.superseded.get(checkout.task_id, ())
+    return checkout.digest_prefix in map(_shorten_digest, digests)
+
+
+def list_task_ids(checkouts: Iterable[Checkout]) -> list[str]:
+    """Return the distinct task ids of these checkouts."""
+    return list(dict.fromkeys(checkout.task_id for checkout in checkouts))
+
+
+def _shorten_digest(digest: str) -> str:
+    return digest.partition(":")[2][:32]
+
+
+@contextmanager
+def _lock_checkout_directory(directory: Path, back_off: Callable[[str], None]) -> Iterator[None]:
+    """Create and lock the directory of a checkout, or raise the error of `back_off`."""
+    while True:
+        try:
+            lock = FileLock(directory / ".lock")
+        except (FileNotFoundError, NotADirectoryError):
+            # Another process may have pruned the empty directory that we had just created.
+            lock = FileLock(directory / ".lock")
+        with lock:
+            while not lock.acquire(0):
+                back_off(f"wait for another process to finish writing {directory}")
+            if lock.refers_to(directory / ".lock"):  # Otherwise it was removed while we waited.
+                yield
+                return
+
+
+def _list_directory(directory: Path) -> list[str]:
+    try:
+        return os.listdir(directory)
+    except OSError:
+        return []
+
+
+def _touch(path: Path) -> None:
+    now_ns = time.time_ns()  # The kernel's own timestamps are too coarse to order calls.
+    path.touch()
+    os.utime(path, ns=(now_ns, now_ns))
+
+
+def _get_age_s(path: Path) -> float:
+    return time.time() - path.stat().st_mtime
+
+
+def _derive_file_name(cid: str) -> str:
+    """Derive a safe file name from `cid`, keeping the extension because programs rely on it."""
+    name = re.sub(r"[^\w.+=@-]", "-", cid.rstrip("/").rpartition("/")[2]).lstrip(".")
+    return name.encode()[-200:].decode(errors="ignore") or "content"

@@ -1,0 +1,227 @@
+"""Import and export many files, packing the small ones into batch requests."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import nullcontext, suppress
+from contextvars import copy_context
+from itertools import takewhile
+from typing import TYPE_CHECKING, TypeVar
+
+from msgspec.structs import replace
+
+from gossipcache.client.commands.export.command import export
+from gossipcache.client.commands.export.destination import is_regular_destination
+from gossipcache.client.commands.import_.command import import_path
+from gossipcache.client.commands.import_.sources import read_small_file
+from gossipcache.client.transport.api import ControlClient
+from gossipcache.errors import (
+    GossipcacheError,
+    NodeUnreachable,
+    PartialFailure,
+    TimedOut,
+    use_basic_hints,
+)
+from gossipcache.model.hints import LONGER_TIMEOUT_HINT
+from gossipcache.model.modes import get_mask
+from gossipcache.model.results import ExportResult, FetchResult, ImportResult
+from gossipcache.model.warnings import NOT_PRIVATE_WARNING
+from gossipcache.requests import (
+    MAX_BATCH_ENTRIES,
+    MAX_BATCHED_FILE_BYTES,
+    BatchFetchRequest,
+    BatchImportRequest,
+    ExportRequest,
+    ImportRequest,
+)
+from gossipcache.system.thread_call import ThreadCall
+
+if TYPE_CHECKING:
+    from gossipcache.system.filesystem import Disk
+
+T = TypeVar("T")
+R = TypeVar("R")
+B = TypeVar("B", ImportResult, ExportResult, bytes)
+MAX_BATCH_BYTES = 16 * 2**20
+MAX_CONCURRENT_REQUESTS = 4
+
+
+def import_files(
+    client: ControlClient, requests: Sequence[ImportRequest], *, has_all_options: bool = False
+) -> list[ImportResult | GossipcacheError]:
+    """Run the imports and return their outcomes, in the order of `requests`.
+
+    With `has_all_options`, the hints may advise any option of `import`.
+    """
+    results: dict[int, ImportResult | GossipcacheError] = {}
+    small_imports: dict[int, ImportRequest] = {}
+
+    def read_small_files() -> Iterator[tuple[int, bytes]]:
+        for index, request in enumerate(requests):
+            if request.link or request.timeout_s or request.replace or request.if_digest:
+                continue
+            small_file = read_small_file(request, MAX_BATCHED_FILE_BYTES)
+            if small_file is not None:
+                small_imports[index], data = small_file
+                yield index, data
+
+    def run(batch: list[tuple[int, bytes]]) -> None:
+        entries = [(small_imports.pop(index), data) for index, data in batch]
+        with suppress(GossipcacheError):  # The entries are then retried individually.
+            for position, outcome, _ in client.run_batch(BatchImportRequest(), entries):
+                results[batch[position][0]] = outcome
+
+    def run_alone(request: ImportRequest) -> ImportResult:
+        with nullcontext() if has_all_options else use_basic_hints():
+            return import_path(client, request)
+
+    _run_concurrently(client, run, _pack_batches(read_small_files()))
+    return run_remaining(client, requests, results, run_alone)
+
+
+def export_files(
+    client: ControlClient, requests: Sequence[ExportRequest]
+) -> list[ExportResult | GossipcacheError]:
+    """Run the exports and return their outcomes, in the order of `requests`."""
+    from gossipcache.system.disk import OsDisk
+
+    results: dict[int, ExportResult | GossipcacheError] = {}
+    indexes = (
+        index
+        for index, request in enumerate(requests)
+        if is_regular_destination(str(request.path))
+        and os.path.isdir(request.path.parent)  # Only `export` creates a directory.
+        and not request.dry_run
+        and not request.path_filter.has_patterns
+    )
+
+    def run(batch: list[tuple[int, bytes]]) -> None:
+        started = time.monotonic()
+        entries = [(requests[index].fetch_request, None) for index, _ in batch]
+        fetched = {}
+        with suppress(GossipcacheError):
+            for position, fetch_result, data in client.run_batch(BatchFetchRequest(), entries):
+                if not isinstance(fetch_result, GossipcacheError):
+                    fetched[batch[position][0]] = data, fetch_result
+        outcomes = write_small_outputs(OsDisk(), requests, fetched, os.urandom(8).hex())
+        for index, outcome in outcomes.items():
+            if isinstance(outcome, ExportResult):
+                outcome = replace(outcome, seconds=time.monotonic() - started)
+            results[index] = outcome
+
+    def run_alone(request: ExportRequest) -> ExportResult:
+        with use_basic_hints():
+            return export(client, request)
+
+    _run_concurrently(client, run, _pack_batches((index, b"") for index in indexes))
+    return run_remaining(client, requests, results, run_alone)
+
+
+def write_small_outputs(
+    disk: Disk,
+    requests: Sequence[ExportRequest],
+    fetched: Mapping[int, tuple[bytes, FetchResult]],
+    token: str,
+) -> dict[int, ExportResult | GossipcacheError]:
+    """Write the content that was fetched for each index of `requests`, and return the outcomes."""
+    from gossipcache.files.batch import SmallFile, write_small_files
+    from gossipcache.files.output_options import FileAttributes, OutputOptions
+
+    targets = {}
+    for index, (data, result) in fetched.items():
+        request = requests[index]
+        options = OutputOptions.from_request(request)
+        targets[index] = SmallFile(data, request.path, options, FileAttributes.from_entry(result))
+    outcomes: dict[int, ExportResult | GossipcacheError] = {}
+    for index, changes in write_small_files(disk, targets, token).items():
+        request, (_, result) = requests[index], fetched[index]
+        if isinstance(changes, GossipcacheError):
+            outcomes[index] = changes
+        else:
+            mask = get_mask(result)
+            found = mask and disk.stat(request.path)
+            if found and found.mode & mask:
+                result = replace(result, warnings=(*result.warnings, NOT_PRIVATE_WARNING))
+            outcomes[index] = ExportResult.from_download(
+                result, str(request.path), changes, verbose=request.verbose
+            )
+    return outcomes
+
+
+def run_remaining(
+    client: ControlClient,
+    requests: Sequence[T],
+    results: dict[int, R | GossipcacheError],
+    work: Callable[[T], R],
+) -> list[R | GossipcacheError]:
+    """Run the requests that have no result yet individually, and return all results in order."""
+
+    def run(index: int) -> None:
+        try:
+            results[index] = work(requests[index])
+        except GossipcacheError as error:
+            results[index] = error
+
+    _run_concurrently(client, run, [n for n in range(len(requests)) if n not in results])
+    not_reached = TimedOut("cannot start on the file: no time is left", LONGER_TIMEOUT_HINT)
+    return [results.get(index, not_reached) for index in range(len(requests))]
+
+
+def _run_concurrently(client: ControlClient, work: Callable[[T], None], items: Iterable[T]) -> None:
+    """Run `work` on each item in a few threads at a time, consuming `items` lazily.
+
+    No work starts after the deadline. Any exception, including `KeyboardInterrupt`, aborts all
+    calls of the client.
+    """
+    running: deque[ThreadCall[None]] = deque()
+    try:
+        for item in takewhile(lambda _: client.deadline.remaining_s > 0, items):
+            if client.is_aborted:
+                raise NodeUnreachable("the request was cancelled")
+            # The context has the caller's handler for warnings.
+            running.append(ThreadCall(copy_context().run, work, item))
+            if len(running) == MAX_CONCURRENT_REQUESTS:
+                running[0].result()
+                running.popleft()
+        for call in running:
+            call.result()
+    except BaseException:
+        client.abort()
+        for call in running:
+            call.close()
+        raise
+
+
+def _pack_batches(items: Iterable[tuple[int, bytes]]) -> Iterator[list[tuple[int, bytes]]]:
+    """Group (index, content) pairs into batches that fit in one request."""
+    batch: list[tuple[int, bytes]] = []
+    size = 0
+    for index, data in items:
+        if len(batch) == MAX_BATCH_ENTRIES or size + len(data) > MAX_BATCH_BYTES:
+            yield batch
+            batch, size = [], 0
+        batch.append((index, data))
+        size += len(data)
+    if batch:
+        yield batch
+
+
+def require_success(
+    verb: str, keys: Sequence[object], outcomes: Sequence[B | GossipcacheError]
+) -> tuple[B, ...]:
+    """Return the results, or raise `PartialFailure` with the `keys` of those that have failed."""
+    results: list[B] = []
+    failures: dict[str, GossipcacheError] = {}
+    for key, outcome in zip(keys, outcomes, strict=True):
+        if isinstance(outcome, GossipcacheError):
+            failures.setdefault(str(key), outcome)
+        else:
+            results.append(outcome)
+    if not failures:
+        return tuple(results)
+    first, count = next(iter(failures.values())), len(keys) - len(results)
+    message = f"cannot {verb} {count} of {len(keys)} files: {first.message}"
+    raise PartialFailure(message, first.hint, failures=failures, outcomes=outcomes)

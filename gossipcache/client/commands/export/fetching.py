@@ -1,0 +1,123 @@
+"""Get the content of an export from the node, as a file.
+
+The node normally passes the descriptors of its stored copy. If it has none to pass, it writes to a
+scratch file that the client provides.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import PurePath
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from gossipcache.client.commands.export.call import ExportCall
+from gossipcache.model.results import FetchResult
+from gossipcache.requests import (
+    ExportRequest,
+    FetchRequest,
+)
+from gossipcache.system.paths import make_os_error
+
+if TYPE_CHECKING:
+    from gossipcache.system.disk import OsFile
+    from gossipcache.system.filesystem import Disk, DiskFile
+
+
+class FetchedContent(Struct, frozen=True):
+    """The file that a node has provided.
+
+    Attributes:
+        is_scratch: Whether it is the caller's scratch file, rather than the node's copy.
+        wait_until_verified: Raises `IntegrityError`; see `FetchRequest.defer_verification`.
+    """
+
+    result: FetchResult
+    file: DiskFile
+    is_scratch: bool
+    wait_until_verified: Callable[[], None] = lambda: None
+
+
+def fetch_content(
+    call: ExportCall, request: FetchRequest, stack: ExitStack, scratch: DiskFile | None = None
+) -> FetchedContent:
+    """Open the node's copy until `stack` closes. Errors name the path of the output.
+
+    Raises:
+        NoSpace: The store is full, or the output would not fit beside it. Given the empty file
+            `scratch`, the node tries to write to that instead.
+        ScratchFileRequired: The name is a path inside a directory; see `ranges`.
+    """
+    fetching = call.client.open_fetch(
+        request, call.on_progress, None if scratch is None else scratch.fileno()
+    )
+    result, fds, wait = stack.enter_context(fetching)
+    # If the node has not filled `scratch` either, the kernel has dropped the descriptors.
+    if scratch is not None and not fds and scratch.size() >= result.size:
+        return FetchedContent(result, scratch, is_scratch=True, wait_until_verified=wait)
+
+    from gossipcache.system.disk import OsFile
+    from gossipcache.system.segmented_file import SegmentedFile
+
+    output = call.request.path
+    files = [stack.enter_context(closing(OsFile(fd, output))) for fd in fds]
+    if len(files) != 1 + len(result.segments):  # The kernel drops those that exceed RLIMIT_NOFILE.
+        raise make_os_error(errno.EMFILE, str(output))
+    base, *segments = files
+    file: DiskFile = base
+    if segments:
+        file = SegmentedFile(base, result.size, result.segments, segments.__getitem__)
+    result = _forbid_sharing_foreign_files(result, os.fstat(fds[0]))
+    return FetchedContent(result, file, is_scratch=False, wait_until_verified=wait)
+
+
+def _forbid_sharing_foreign_files(result: FetchResult, status: os.stat_result) -> FetchResult:
+    """If another user owned a linked or moved file, they could modify the output later."""
+    if status.st_uid != os.geteuid():
+        return replace(result, may_link=False, movable_paths=())
+    if status.st_gid != os.getegid():
+        return replace(result, movable_paths=())
+    return result
+
+
+def build_fetch_request_without_link(request: ExportRequest) -> FetchRequest:
+    return replace(request.fetch_request, link=False, sync=False)
+
+
+@contextmanager
+def open_scratch_file_near(disk: Disk, target: PurePath, token: str) -> Iterator[DiskFile]:
+    """Provide a temporary file on the disk of `target`, for the node to download to."""
+    from gossipcache.files.atomic_write import StagedOutput, is_directory
+    from gossipcache.files.output_options import OutputOptions
+
+    directory = target if is_directory(disk, target) else target.parent
+    with (
+        closing(StagedOutput(disk, directory, OutputOptions(), token=f"{token}-scratch")) as output,
+        closing(output.staging_dirs.create_scratch_file()) as file,
+    ):
+        yield file
+
+
+@contextmanager
+def open_scratch_file() -> Iterator[OsFile]:
+    """Provide an anonymous temporary file for content that does not fit in the store."""
+    import tempfile
+
+    from gossipcache.system.disk import OsFile
+
+    directory = get_scratch_directory()
+    with (
+        tempfile.TemporaryFile(dir=directory, buffering=0) as temporary,
+        closing(OsFile(os.dup(temporary.fileno()), PurePath(directory))) as file,
+    ):
+        yield file
+
+
+def get_scratch_directory() -> str:
+    """Return the directory for large temporary files. /tmp is often backed by memory."""
+    return os.environ.get("TMPDIR") or "/var/tmp"

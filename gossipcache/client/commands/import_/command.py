@@ -1,0 +1,76 @@
+"""Import a path, choosing how its content gets to the node."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from msgspec.structs import replace
+
+from gossipcache.client.commands.import_.sources import (
+    ImportSource,
+    add_file_attributes,
+    read_small_file,
+)
+from gossipcache.client.transport.api import ControlClient
+from gossipcache.client.transport.caller_errors import mark_errors
+from gossipcache.errors import NoSpace, advise_option
+from gossipcache.model.path_filter import ALL_PATHS, PathFilter
+from gossipcache.model.results import ImportResult, ProgressCallback
+from gossipcache.requests import MAX_SMALL_IMPORT_BYTES, ImportRequest
+
+
+def import_path(
+    client: ControlClient,
+    request: ImportRequest,
+    on_progress: ProgressCallback | None = None,
+    path_filter: PathFilter = ALL_PATHS,
+) -> ImportResult:
+    """Import the file or directory at `request.path`, resolving the path in this process.
+
+    A regular file is passed as a descriptor unless it is small, and anything else is streamed.
+    Raises `UsageError` if the path does not exist.
+    """
+    started = time.monotonic()
+    result = _send_path(client, request, mark_errors(on_progress), path_filter)
+    # The node's time leaves out our scan, which is most of the work for many small files.
+    return replace(result, seconds=time.monotonic() - started)
+
+
+def _send_path(
+    client: ControlClient,
+    request: ImportRequest,
+    on_progress: ProgressCallback | None,
+    path_filter: PathFilter,
+) -> ImportResult:
+    source = ImportSource.from_path(str(request.path))
+    path_filter.check_applicable(source.path, is_directory=source.is_directory)
+    if source.is_directory:
+        # Imported here because only directories need the slow hashing and encoding modules.
+        from gossipcache.client.commands.import_.tree import import_tree
+
+        with _suggest_link(client, request):
+            return import_tree(client.home, client.upload, request, path_filter, on_progress)
+    small_file = None if request.link else read_small_file(request, MAX_SMALL_IMPORT_BYTES)
+    if small_file is not None:
+        return client.import_small(*small_file, on_progress)
+    if source.is_regular_file:
+        with source.open() as file, _suggest_link(client, request):
+            status = os.fstat(file.fileno())
+            request = add_file_attributes(request, status.st_mode, status.st_mtime_ns)
+            return client.send(request, on_progress, fds=[file.fileno()])
+    return client.upload(request, source.iter_chunks(), on_progress)
+
+
+@contextmanager
+def _suggest_link(client: ControlClient, request: ImportRequest) -> Iterator[None]:
+    try:
+        yield
+    except NoSpace as error:
+        if not (request.link or client.uses_system_node):
+            advise_option(
+                error, f"add `link=True` to import large files without copying them; {error.hint}"
+            )
+        raise

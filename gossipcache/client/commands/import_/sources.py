@@ -1,0 +1,188 @@
+"""Open the source of an import in the caller's process.
+
+The node may have different mounts and permissions than the caller, so it never opens the path
+itself. It receives a descriptor for a regular file, and a stream for anything else.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import stat
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path, PurePath
+from typing import BinaryIO, NamedTuple
+
+from msgspec.structs import replace
+
+from gossipcache.client.transport.caller_errors import raise_if_callers
+from gossipcache.errors import NotPermitted, UsageError, from_os_error
+from gossipcache.model.modes import derive_inner_mask, derive_mask, get_mask, split_mask
+from gossipcache.model.units import clamp_mtime
+from gossipcache.requests import ImportRequest
+
+READ_CHUNK_BYTES = 1024 * 1024
+IDLE_POLL_INTERVAL_MS = 500
+_DESCRIPTOR_PATHS = ("/dev/stdin", "/dev/fd/", "/proc/self/fd/")
+"""Shells pass such paths for pipes, as in `<(command)`."""
+
+
+class ImportSource(NamedTuple):
+    """A file or directory to import, with symlinks resolved in the calling process."""
+
+    path: str
+    is_directory: bool
+    is_regular_file: bool
+    """False for files in /proc and /sys, because stat(2) reports the wrong size for them."""
+
+    @classmethod
+    def from_path(cls, path: str) -> ImportSource:
+        """Create an import source by inspecting `path`.
+
+        Raises `UsageError` if the path does not exist or is a socket, and `NotPermitted` if it is
+        not accessible.
+        """
+        try:
+            status = os.stat(path)
+            if stat.S_ISSOCK(status.st_mode):
+                raise UsageError(
+                    f"cannot import {path}: it is a socket",
+                    "pass a file, a directory, or '-' for stdin",
+                )
+            is_directory = stat.S_ISDIR(status.st_mode)
+            is_regular_file = stat.S_ISREG(status.st_mode) and _has_accurate_size(path, status)
+        except (FileNotFoundError, NotADirectoryError) as error:
+            problem = "is a broken symlink" if os.path.islink(path) else "does not exist"
+            raise UsageError(f"cannot import {path}: it {problem}", "check the path") from error
+        except OSError as error:
+            raise from_os_error(error) from error
+        return cls(path, is_directory, is_regular_file)
+
+    def open(self) -> BinaryIO:
+        """Open the file for reading, or raise `NotPermitted`."""
+        opener = None if self.is_regular_file else _open_without_waiting
+        try:
+            return open(self.path, "rb", buffering=0, opener=opener)
+        except PermissionError as error:
+            raise NotPermitted(
+                f"cannot read {self.path}: {error.strerror}", "check its owner and mode"
+            ) from error
+        except OSError as error:
+            raise from_os_error(error) from error
+
+    def iter_chunks(self) -> Iterator[bytes]:
+        """Yield the content of a file, a pipe or a device.
+
+        While it is idle, yield empty chunks so that the caller can notice a timeout.
+        """
+        with self.open() as file:
+            poller = select.poll()
+            poller.register(file, select.POLLIN)
+            try:
+                while True:
+                    is_ready = poller.poll(IDLE_POLL_INTERVAL_MS)
+                    chunk = file.read(READ_CHUNK_BYTES) if is_ready else None
+                    if chunk == b"":
+                        return
+                    yield chunk or b""
+            except OSError as error:
+                raise_if_callers(error)
+                error.filename = str(self.path)
+                raise from_os_error(error) from error
+
+
+def _open_without_waiting(path: str, flags: int) -> int:
+    return os.open(path, flags | os.O_NONBLOCK)  # A FIFO would wait for its writer.
+
+
+def choose_name(path: PurePath | None, cid: str | None, *, by_digest: bool) -> str | None:
+    """Return the name for an import, or None if the node is to name it by its digest.
+
+    `path` is absolute, or None for a stream. Raises `UsageError` unless exactly one name applies.
+    """
+    if cid is not None and by_digest:
+        raise UsageError(f"cannot import {cid!r} by its digest", "omit the name or `by_digest`")
+    if cid is not None or by_digest:
+        return cid
+    if path is None or not path.name or str(path).startswith(_DESCRIPTOR_PATHS):
+        raise UsageError(
+            f"cannot import {path or 'a stream'}: it has no name", "pass `name` or `by_digest=True`"
+        )
+    return path.name
+
+
+def check_unique_names(requests: Iterable[ImportRequest], hint: str) -> None:
+    """Raise `UsageError` with `hint` if two of the imports have the same name."""
+    paths_by_name: dict[str | None, PurePath | None] = {}
+    for request in requests:
+        if request.cid and request.cid in paths_by_name:
+            raise UsageError(
+                f"cannot import {paths_by_name[request.cid]} and {request.path}:"
+                f" both would be named {request.cid!r}",
+                hint,
+            )
+        paths_by_name[request.cid] = request.path
+
+
+def check_stdin_not_at_eof() -> None:
+    """Raise `UsageError` if stdin is a non-empty file that is positioned at its end."""
+    with suppress(OSError):  # A pipe has no position, and the read reports a closed stdin.
+        status = os.fstat(0)
+        if stat.S_ISREG(status.st_mode) and 0 < status.st_size <= os.lseek(0, 0, os.SEEK_CUR):
+            raise UsageError(
+                "cannot read stdin: it is already at EOF",
+                "pass the file's path instead of '-', or rewind it first",
+            )
+
+
+def add_file_attributes(request: ImportRequest, mode: int, mtime_ns: int) -> ImportRequest:
+    """Return `request` with a file's executable bit and its mask, and with `times` its mtime."""
+    is_executable = bool(mode & stat.S_IXUSR)
+    # A shell may keep a here-document in a temporary file, whose mode the user has not chosen.
+    mask = 0 if str(request.path).startswith(_DESCRIPTOR_PATHS) else derive_mask(mode)
+    mask |= get_mask(request)
+    recorded_ns = clamp_mtime(mtime_ns) if request.times else None
+    return replace(request, executable=is_executable, mtime_ns=recorded_ns, **split_mask(mask))
+
+
+def find_inherited_mask(path: Path, root: Path) -> int:
+    """Return the mask that excludes whoever cannot get from the directory `root` to `path`."""
+    mask = 0
+    for parent in path.parents:
+        if parent.is_relative_to(root):
+            mask |= derive_mask(parent.stat().st_mode, is_directory=True)
+    return derive_inner_mask(mask)
+
+
+def read_small_file(request: ImportRequest, limit_bytes: int) -> tuple[ImportRequest, bytes] | None:
+    """Read a regular file of at most `limit_bytes`, and add its attributes to the request.
+
+    Returns None for anything else, and if the file changes or cannot be read. The caller then falls
+    back to `ImportSource`, which reports the error.
+    """
+    path = str(request.path)
+    try:
+        before = os.stat(path)
+        if not stat.S_ISREG(before.st_mode) or before.st_size > limit_bytes:
+            return None  # Even opening a FIFO has a side effect: it unblocks the writer.
+        with open(path, "rb", buffering=0) as file:
+            data = file.read(before.st_size + 1)
+            after = os.fstat(file.fileno())
+    except OSError:
+        return None
+    is_same = (before.st_size, before.st_mtime_ns) == (after.st_size, after.st_mtime_ns)
+    if not is_same or len(data) != before.st_size:
+        return None
+    return add_file_attributes(request, after.st_mode, after.st_mtime_ns), data
+
+
+def _has_accurate_size(path: str, status: os.stat_result) -> bool:
+    """Return whether a regular file has the size that stat(2) reports."""
+    if status.st_blocks or status.st_size > READ_CHUNK_BYTES:
+        return True
+    try:
+        with open(path, "rb", buffering=0) as file:
+            return len(file.read(status.st_size + 1)) == status.st_size
+    except OSError:
+        return True  # The import will report why it is unreadable.

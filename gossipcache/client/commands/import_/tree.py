@@ -1,0 +1,254 @@
+"""Import a directory, reading only the files that have changed since its last import."""
+
+from __future__ import annotations
+
+import heapq
+import os
+import time
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from gossipcache.client.transport.caller_errors import convert_os_error
+from gossipcache.errors import (
+    BaseUnusable,
+    Conflict,
+    LinkRefused,
+    NotPermitted,
+    SourceChanged,
+    advise_option,
+    make_source_changed_error,
+)
+from gossipcache.files.scan import (
+    ScannedEntry,
+    ScannedTree,
+    check_readable,
+    format_exclusions,
+    scan_tree,
+    serialize_tree,
+)
+from gossipcache.files.source_files import open_source_file
+from gossipcache.files.stat_cache import (
+    CachedFile,
+    FileStamp,
+    StatCache,
+    find_unchanged,
+    is_settled,
+)
+from gossipcache.files.stat_cache_files import StatCacheFile
+from gossipcache.home.directory import Home
+from gossipcache.model.path_filter import PathFilter
+from gossipcache.model.results import ImportResult, Progress, ProgressCallback
+from gossipcache.protocol.blob import LARGE_FILE_BYTES, MAX_SEGMENTS
+from gossipcache.protocol.listing import DirectoryEntry
+from gossipcache.protocol.tree_stream import PASSED, UNCHANGED
+from gossipcache.requests import ImportRequest
+from gossipcache.system.disk import OsDisk, OsFile
+from gossipcache.system.filesystem import Buffer, DiskFile
+from gossipcache.system.mapped_writes import may_have_mapped_writer
+from gossipcache.system.thread_call import ThreadCall
+
+Upload = Callable[
+    [ImportRequest, Iterable[Buffer], ProgressCallback | None, Sequence[int]], ImportResult
+]
+"""Sends a request with its body and its descriptors, and then reports the node's progress."""
+LFS_WARNING = (
+    "a Git LFS clone has its large files twice, and every machine downloads both;"
+    " to avoid that, import it with `exclude='.git'`"
+)
+
+
+def import_tree(
+    home: Home,
+    upload: Upload,
+    request: ImportRequest,
+    path_filter: PathFilter,
+    on_progress: ProgressCallback | None,
+) -> ImportResult:
+    """Import the directory at `request.path`, and remember the state of its files."""
+    assert request.path is not None
+    root = request.path
+    cache_file = StatCacheFile(home, "import", root)
+    cache = cache_file.load()
+    if request.checksum or not cache.has_checked_writers:
+        cache = StatCache()
+    started_ns = time.time_ns()
+    tree, is_guarded = ScannedTree(), False
+    try:
+        tree = scan_tree(
+            OsDisk(),
+            root,
+            follow_links=request.follow_links,
+            path_filter=path_filter,
+            times=request.times,
+        )
+        # An empty directory may be the mount point of a missing volume. As a new version, it would
+        # empty every output that follows the name with `delete`.
+        is_unconditional = request.if_digest is None and request.if_version is None
+        is_guarded = request.replace and is_unconditional and _is_empty(tree)
+        if is_guarded:
+            request = replace(request, replace=False)
+        large_paths = _choose_large_files(tree)
+        while True:
+            try:
+                result, mapped = _send_tree(upload, request, tree, cache, large_paths, on_progress)
+                break
+            except BaseUnusable:
+                if not cache.base:
+                    raise
+                cache = StatCache()
+            except LinkRefused:  # The node belongs to another user, or is short of descriptors.
+                if not large_paths:
+                    raise
+                large_paths = []
+    except Conflict as error:
+        if not is_guarded:
+            raise
+        refusal = Conflict(
+            f"cannot replace a name with {root}: the directory has no files",
+            "check that its disk is mounted",
+        )
+        advice = "to publish it anyway, give the name's current digest with `if_digest=...`"
+        raise advise_option(refusal, f"{refusal.hint}; {advice}") from error
+    except SourceChanged as error:
+        exclusions = format_exclusions(_find_changed(tree, tree.entries))
+        advise_option(error, f"{error.hint}, or add {exclusions}")
+        raise
+    except NotPermitted:
+        check_readable(OsDisk(), root, tree)  # If a file is the cause, name all of them.
+        raise
+    except OSError as error:
+        raise convert_os_error(error) from error
+    files = {
+        path: CachedFile(FileStamp.from_stat(found.file_stat))
+        for path, found in tree.entries.items()
+        if found.file_stat.kind == "file"
+        and is_settled(found.file_stat, started_ns)
+        and path not in mapped
+    }
+    base = f"{result.entry_id}/{result.digest}".encode()
+    cache_file.save(StatCache(files, base, has_checked_writers=True))
+    if request.link and result.method != "link":
+        result = replace(result, copied_bytes=result.size)
+    warnings = (*result.warnings, *tree.iter_warnings())
+    if _has_lfs_objects(tree):
+        warnings += (LFS_WARNING,)
+    return replace(result, skipped=tuple(tree.skipped), warnings=warnings)
+
+
+def _has_lfs_objects(tree: ScannedTree) -> bool:
+    paths = (path for path in tree.entries if b"/.git/lfs/objects/" in b"/" + path)
+    return any(tree.entries[path].file_stat.kind == "file" for path in paths)
+
+
+def _is_empty(tree: ScannedTree) -> bool:
+    return all(isinstance(found.entry, DirectoryEntry) for found in tree.entries.values())
+
+
+def _find_changed(tree: ScannedTree, paths: Iterable[bytes]) -> list[bytes]:
+    """Return those of `paths` that have changed since the scan."""
+    disk, changed = OsDisk(), []
+    for path in paths:
+        found = tree.entries[path]
+        old, new = found.file_stat, disk.stat(found.path)
+        # We ignore the ctime, because our own link changes it.
+        if new is None or (new.size, new.mtime_ns) != (old.size, old.mtime_ns):
+            changed.append(path)
+    return changed
+
+
+def _send_tree(
+    upload: Upload,
+    request: ImportRequest,
+    tree: ScannedTree,
+    cache: StatCache,
+    large_paths: list[bytes],
+    on_progress: ProgressCallback | None,
+) -> tuple[ImportResult, set[bytes]]:
+    """Return the result, and the files that may change after the read without a new stamp."""
+    disk, marks, mapped = OsDisk(), {}, set[bytes]()
+    for path, found in tree.entries.items():
+        if find_unchanged(cache.files, path, found.file_stat) is not None:
+            marks[path] = UNCHANGED
+    total_bytes = sum(entry.size for entry in tree.draft_listing.files() if entry.path not in marks)
+    passed = [path for path in large_paths if path not in marks]
+
+    def look_for_writer(found: ScannedEntry, file: DiskFile) -> None:
+        if may_have_mapped_writer(file, found.file_stat):
+            mapped.add(found.entry.path)
+
+    def serialize() -> Iterator[Buffer]:
+        yield from serialize_tree(disk, tree, marks, look_for_writer)
+        # The node notices only the changes that follow its first look at a descriptor.
+        changed = _find_changed(tree, passed)
+        if changed:
+            raise make_source_changed_error(tree.entries[changed[0]].path)
+
+    with ExitStack() as stack:
+        fds = []
+        for path in passed:
+            marks[path] = PASSED
+            found = tree.entries[path]
+            file = open_source_file(disk, found.path, found.file_stat)
+            assert isinstance(file, OsFile)
+            fds.append(stack.enter_context(closing(file)).fileno())
+            look_for_writer(found, file)
+        request = replace(
+            request,
+            is_tree=True,
+            base=cache.base.decode(),
+            lists_denied_bits=tree.draft_listing.has_denied_bits,
+        )
+        parts = stack.enter_context(closing(_read_ahead(serialize())))
+        if on_progress is None:
+            return upload(request, parts, None, fds), mapped
+        progress = _UploadProgress(on_progress, total_bytes)
+        return upload(request, progress.count(parts), progress.relay, fds), mapped
+
+
+@dataclass
+class _UploadProgress:
+    """Reports what we have sent, because we read the node's reports only after the last part."""
+
+    report: ProgressCallback
+    total_bytes: int
+    sent_bytes: int = 0
+
+    def count(self, parts: Iterable[Buffer]) -> Iterator[Buffer]:
+        for part in parts:
+            yield part
+            self.sent_bytes += len(part)
+            self._report_bytes(self.sent_bytes)
+
+    def relay(self, event: Progress) -> None:
+        # The node reports no total until it has read the stream, and then the passed files.
+        if event.phase != "import" or event.total_bytes:
+            self.report(event)
+        elif event.done_bytes > self.sent_bytes:  # Otherwise the report is stale.
+            self._report_bytes(event.done_bytes)
+
+    def _report_bytes(self, done_bytes: int) -> None:
+        # The count includes the listing, which the total does not.
+        self.report(Progress("import", min(done_bytes, self.total_bytes), self.total_bytes))
+
+
+def _choose_large_files(tree: ScannedTree) -> list[bytes]:
+    """Return the paths of the files that get a segment, in listing order.
+
+    Each will be open during the import, so they take at most a quarter of our descriptors.
+    """
+    count = min(MAX_SEGMENTS, os.sysconf("SC_OPEN_MAX") // 4)
+    files = [entry for entry in tree.draft_listing.files() if entry.size >= LARGE_FILE_BYTES]
+    largest = set(heapq.nlargest(count, files, key=lambda entry: entry.size))
+    return [entry.path for entry in files if entry in largest]
+
+
+def _read_ahead(parts: Iterator[Buffer]) -> Generator[Buffer, None, None]:
+    """Yield `parts`, producing the next one in a thread while the caller sends the current one."""
+    part = next(parts, None)
+    while part is not None:
+        with closing(ThreadCall(lambda: next(parts, None))) as upcoming:
+            yield part
+        part = upcoming.result()

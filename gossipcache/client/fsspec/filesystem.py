@@ -1,0 +1,675 @@
+"""An fsspec file system, for `gossipcache://NAME?tag=TAG` URLs in pandas, pyarrow, zarr and others.
+
+It is registered through an entry point in `pyproject.toml`. The node decides whether
+`gossipcache://dataset/part-1` is a task, or the file `part-1` in the directory task `dataset`.
+"""
+
+from __future__ import annotations
+
+import errno
+import io
+import operator
+import os
+import re
+import shutil
+import threading
+from collections import defaultdict
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from glob import has_magic
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from fsspec.callbacks import DEFAULT_CALLBACK, Callback
+from fsspec.compression import compr
+from fsspec.core import get_compression
+from fsspec.implementations.local import make_path_posix
+from fsspec.spec import AbstractFileSystem
+from fsspec.utils import stringify_path
+from msgspec.structs import replace
+
+from gossipcache.client.commands.export.fetching import get_scratch_directory
+from gossipcache.client.commands.import_.command import import_path
+from gossipcache.client.commands.import_.sources import find_inherited_mask
+from gossipcache.client.commands.prefix_delete import require_complete
+from gossipcache.client.fsspec.copies import CopyPlanner, CopyStep
+from gossipcache.client.fsspec.deletes import DeletePlanner
+from gossipcache.client.fsspec.errors import (
+    translate_error,
+    translate_errors,
+    translate_write_errors,
+)
+from gossipcache.client.fsspec.listing import FileInfo, StrictFileSystem
+from gossipcache.client.fsspec.mixed_reads import (
+    FooterCheckingReader,
+    ParquetFooters,
+    note_directory,
+    note_version,
+    require_same_directories,
+)
+from gossipcache.client.fsspec.paths import (
+    TAG_PATTERN,
+    join_tag,
+    move_slash_behind_tag,
+    refuse_tag,
+    split_tag,
+)
+from gossipcache.client.fsspec.writers import CompressedWriter, FileWriter, log_warnings
+from gossipcache.client.library.arguments import to_absolute_path
+from gossipcache.client.library.batch_reads import read_files
+from gossipcache.client.library.cache import Cache
+from gossipcache.client.library.file import EntryFile, read_range
+from gossipcache.client.transport.api import ControlClient
+from gossipcache.client.transport.deadline import Deadline
+from gossipcache.errors import EntryNotFound
+from gossipcache.model.modes import split_mask
+from gossipcache.model.results import ClusterEntry, ResolveResult, StatResult
+from gossipcache.requests import (
+    BatchReadRequest,
+    ContentRequest,
+    CopyRequest,
+    FileRanges,
+    ImportRequest,
+    ResolveRequest,
+    StatRequest,
+    TaskQuery,
+)
+from gossipcache.system.paths import is_dir, make_os_error
+
+BUFFER_BYTES = 2**20
+_Range = tuple[int | None, int | None]
+_WHOLE_FILE: _Range = (None, None)
+
+
+class CacheFileSystem(StrictFileSystem):
+    """An fsspec file system backed by the cluster's entries.
+
+    Writing a file replaces the file with that name. See `Cache` for the `home` and `start`
+    arguments, `Cache.open` for `whole`, and `Cache.import_file` for `copies`, which applies to
+    every file that is written.
+    """
+
+    protocol = "gossipcache"
+    root_marker = ""
+
+    def __init__(
+        self,
+        home: str | None = None,
+        *,
+        start: bool = True,
+        whole: bool = False,
+        copies: int | None = None,
+        **options: Any,
+    ) -> None:
+        refuse_tag(options)
+        super().__init__(**options)
+        self._cache = Cache(home, start=start)
+        self._whole = whole
+        # fsspec passes the value of $FSSPEC_GOSSIPCACHE_COPIES as a string.
+        self._copies = None if copies is None else int(copies)
+        self._copy_planner = CopyPlanner(self, self._stat)
+        self._delete_planner = DeletePlanner(self, self._connect)
+        self._footers = ParquetFooters()
+        self._thread_state = threading.local()
+
+    @classmethod
+    def _strip_protocol(cls, path: Any) -> Any:
+        """Strip leading slashes too, because some libraries add one."""
+        stripped = super()._strip_protocol(path)
+        return stripped.lstrip("/") if isinstance(stripped, str) else stripped
+
+    @classmethod
+    def _parent(cls, path: str) -> str:
+        name, tag = split_tag(cls._strip_protocol(path))
+        return join_tag(name.rpartition("/")[0], tag)
+
+    def ls(self, path: str, detail: bool = True, **options: Any) -> list[Any]:
+        """List the children of `path`, which is a directory entry or a prefix of names.
+
+        A name that is both a file and a folder is listed twice. So if `path` is a file, the result
+        has that file, and the children of the folder if there is one.
+
+        Raises:
+            OSError: EINVAL if no path can name a child.
+        """
+        refuse_tag(options)
+        path = self._strip_protocol(path)
+        base, tag = split_tag(path)
+        parent = f"{path}/" if path else ""
+        entries: dict[tuple[str, str], FileInfo] = {}
+        is_directory = not base
+
+        def add(child: str, info: FileInfo) -> None:
+            if "?tag=" in child or (child.startswith("/") and not base):
+                raise _make_unlistable_error(path, f"{base}/{child}" if base else child)
+            entries[child, info["type"]] = info
+
+        with suppress(FileNotFoundError):
+            task = self._stat(base, tag)
+            if task.kind != "tree":
+                add("", _build_info(path, task))
+            else:
+                is_directory = True
+                self._footers.note_listing(task)
+                with translate_errors(path):
+                    files = self._cache.files(base, tag)
+                for file in files:
+                    child, slash, _ = file.path.partition("/")
+                    kind = "tree" if slash else "file"
+                    member = replace(task, path=child, size=file.size, kind=kind)
+                    add(child, _build_info(parent + child, member))
+        for name, listed in self._list_tasks_under(base, tag).items():
+            is_directory = True
+            end = name.find("/", len(name) - len(name.lstrip("/")))
+            if end >= 0:
+                if (name[:end], "directory") not in entries:
+                    add(name[:end], _build_prefix_info(parent + name[:end]))
+            elif name.strip("/"):
+                add(name, _build_info(parent + name, listed))
+            elif listed.size:  # Clients of S3 mark a folder with an empty `NAME/`.
+                raise _make_unlistable_error(path, listed.name)
+        if not entries and not is_directory:
+            raise FileNotFoundError(path)
+        infos = [entries[key] for key in sorted(entries)]
+        return infos if detail else [info["name"] for info in infos]
+
+    def info(self, path: str, **options: Any) -> FileInfo:
+        """Return the size, type, digest, ETag and mtime of `path`, or raise `FileNotFoundError`."""
+        refuse_tag(options)
+        path = self._strip_protocol(path)
+        name, tag = split_tag(path)
+        try:
+            task = self._look_up(name, tag)
+        except FileNotFoundError:
+            if name and not self._has_tasks_under(name, tag):
+                raise
+            return _build_prefix_info(path)
+        self._footers.note_info(task)
+        return _build_info(path, task)
+
+    def isfile(self, path: str) -> bool:
+        """Return whether `path` is a file, or raise if we cannot find out."""
+        path = self._strip_protocol(path)
+        self._thread_state.checked_path = path  # pyarrow asks this before each `open`.
+        try:
+            return self._look_up(*split_tag(path)).kind != "tree"
+        except FileNotFoundError:
+            return False
+
+    def cat(
+        self, path: Any, recursive: bool = False, on_error: str = "raise", **options: Any
+    ) -> Any:
+        """Return the content of a file, or that of several by path."""
+        if isinstance(path, str) and not (has_magic(path) or recursive):
+            return super().cat(path, **options)
+        with require_same_directories(self._look_up):
+            if options:  # A range of each file.
+                return super().cat(path, recursive, on_error, **options)
+            paths = self.expand_path(path, recursive=recursive)
+            if not isinstance(path, list) and paths == [self._strip_protocol(path)]:
+                return self.cat_file(paths[0])
+            contents = dict(zip(paths, self._read_many(paths), strict=True))
+        errors = {key: item for key, item in contents.items() if isinstance(item, Exception)}
+        if errors and on_error == "raise":
+            raise next(iter(errors.values()))
+        if on_error != "return":
+            paths = [key for key in paths if key not in errors]
+        return {key: contents[key] for key in paths}
+
+    def _read_many(
+        self, paths: Sequence[str], ranges: Sequence[_Range] | None = None
+    ) -> list[bytes | Exception]:
+        """Return the content of each path, or a range of it, using one request for each tag."""
+        by_tag: defaultdict[str, dict[str, list[int]]] = defaultdict(dict)
+        for position, path in enumerate(paths):
+            name, tag = split_tag(self._strip_protocol(path))
+            by_tag[tag].setdefault(name, []).append(position)
+        results: dict[int, bytes | Exception] = {}
+        for tag, groups in by_tag.items():
+            files = [
+                _select_ranges(name, [ranges[at] if ranges else _WHOLE_FILE for at in positions])
+                for name, positions in groups.items()
+            ]
+            outcomes = read_files(self._connect(), BatchReadRequest(tag, fails_fast=True), files)
+            for positions, outcome in zip(groups.values(), outcomes, strict=True):
+                if isinstance(outcome, list):
+                    results.update(zip(positions, outcome, strict=True))
+                else:
+                    results.update((at, translate_error(outcome, paths[at])) for at in positions)
+        return [results[position] for position in range(len(paths))]
+
+    def cat_ranges(
+        self,
+        paths: list[str],
+        starts: Any,
+        ends: Any,
+        max_gap: int | None = None,
+        on_error: str = "return",
+        **options: Any,
+    ) -> list[bytes | Exception]:
+        """Return a range of each path. All ranges of a file or directory are from one version."""
+        refuse_tag(options)
+        if max_gap is not None or not isinstance(paths, list):
+            return list(super().cat_ranges(paths, starts, ends, max_gap))  # It refuses these.
+        if not isinstance(starts, list):
+            starts = [starts] * len(paths)
+        if not isinstance(ends, list):
+            ends = [ends] * len(paths)
+        bounds = zip(paths, starts, ends, strict=True)
+        results = self._read_many(paths, [(start or None, end) for _, start, end in bounds])
+        for result in results:
+            if isinstance(result, Exception) and on_error != "return":
+                raise result
+        return results
+
+    def cat_file(
+        self, path: str, start: int | None = None, end: int | None = None, **options: Any
+    ) -> bytes:
+        """Return the bytes `[start, end)`. Negative offsets count from the end."""
+        refuse_tag(options)
+        name, tag = split_tag(self._strip_protocol(path))
+        first, buffer = start or 0, io.BytesIO()
+        is_forward_range = first >= 0 and (end is None or end > first)
+        if not name or not is_forward_range:
+            # The size and the data must come from the same version.
+            with self._open_version(name, tag) as file, translate_errors(path):
+                return file.read_slice(start, end)
+        with translate_errors(path):
+            task = TaskQuery(name, tag)
+            request = ContentRequest(task, sparse=True, only_if_file=True, fails_fast=True)
+            note_directory(read_range(self._connect(), request, buffer.write, first, end), tag)
+        return buffer.getvalue()
+
+    def pipe_file(self, path: str, value: bytes, mode: str = "overwrite", **options: Any) -> None:
+        """Write `value` to `path`. Of concurrent calls with `mode="create"`, only one succeeds."""
+        with self.open(path, _to_open_mode(mode), **options) as file:
+            file.write(value)
+
+    def put(self, lpath: Any, rpath: Any, *arguments: Any, **options: Any) -> None:
+        """Import local files, each under a name of its own."""
+        if isinstance(lpath, str | os.PathLike):
+            options["root"] = make_path_posix(stringify_path(lpath))
+        super().put(lpath, move_slash_behind_tag(rpath), *arguments, **options)
+
+    def put_file(
+        self,
+        lpath: str,
+        rpath: str,
+        callback: Callback = DEFAULT_CALLBACK,
+        mode: str = "overwrite",
+        root: str | None = None,
+        **options: Any,
+    ) -> None:
+        """Import the local file `lpath` as `rpath`. See `pipe_file` for `mode`.
+
+        Folders have no modes, so the file is closed as far as its directories up to `root` are.
+        """
+        refuse_tag(options)
+        if is_dir(lpath):
+            return  # fsspec calls us again for each file in it.
+        open_mode, size = _to_open_mode(mode), os.path.getsize(lpath)
+        callback.set_size(size)
+        mask = find_inherited_mask(Path(lpath), Path(root or lpath))
+        if open_mode == "xb" or self._intrans:
+            with open(lpath, "rb") as file, self.open(rpath, open_mode) as copy:
+                copy.record_mode(os.fstat(file.fileno()).st_mode & ~mask)
+                shutil.copyfileobj(file, copy, BUFFER_BYTES)
+        else:
+            name, tag = split_tag(self._strip_protocol(rpath))
+            request = ImportRequest(
+                to_absolute_path(lpath),
+                name,
+                tag,
+                copies=self._copies,
+                replace=True,
+                spares_directory=True,
+                **split_mask(mask),
+            )
+            with translate_write_errors(self._connect, TaskQuery(name, tag)):
+                log_warnings(import_path(self._connect(), request))
+        callback.relative_update(size)
+
+    def get_file(
+        self, rpath: str, lpath: Any = None, callback: Callback = DEFAULT_CALLBACK, **options: Any
+    ) -> None:
+        """Download the file `rpath`. If `lpath` is a path, this is an export."""
+        refuse_tag(options)
+        if not isinstance(lpath, str | os.PathLike):
+            super().get_file(rpath, lpath, callback, **options)
+            return
+        name, tag = split_tag(self._strip_protocol(rpath))
+        found = self._resolve_for_get(name, tag)
+        if found is None or found.kind == "tree":
+            os.makedirs(lpath, 0o777 & ~(found.mask if found else 0), exist_ok=True)
+            return
+        if found.origin != "cache":  # An export would wait for a lost holder to return.
+            self._stat(name, tag)
+        os.makedirs(os.path.dirname(os.path.abspath(lpath)), exist_ok=True)
+        with translate_errors(rpath):
+            size = self._cache.export(name, lpath, tag, overwrite=True).size
+        callback.set_size(size)
+        callback.relative_update(size)
+
+    def _resolve_for_get(self, name: str, tag: str) -> ResolveResult | None:
+        """Return None for a prefix of other names, or raise `FileNotFoundError`."""
+        if not name:
+            return None
+        request = ResolveRequest(
+            TaskQuery(name, tag), top_names=True, linger=False, fails_fast=True
+        )
+        try:
+            with translate_errors(join_tag(name, tag)):
+                found = self._connect().send(request)
+        except FileNotFoundError:
+            if not self._has_tasks_under(name, tag):
+                raise
+            return None
+        if found.path or found.kind == "tree":
+            directory = name.removesuffix(f"/{found.path}") if found.path else name
+            note_version(directory, tag, found.version)
+        return found
+
+    def get(
+        self,
+        rpath: Any,
+        lpath: Any,
+        recursive: bool = False,
+        callback: Callback = DEFAULT_CALLBACK,
+        maxdepth: int | None = None,
+        **options: Any,
+    ) -> None:
+        """Download the files that `rpath` matches to `lpath`.
+
+        Raises:
+            ValueError: If they do not fit below `lpath`, each at a path of its own.
+            Conflict: If a directory entry is replaced meanwhile, so that its files may be mixed.
+        """
+        lpath = lpath if isinstance(lpath, list) else make_path_posix(stringify_path(lpath))
+        with require_same_directories(self._look_up):
+            sources, targets = self._copy_planner.pair_paths(
+                rpath, lpath, recursive, maxdepth, is_dir
+            )
+            if isinstance(lpath, str):
+                self._copy_planner.check_local_targets(os.path.abspath(lpath), sources, targets)
+            super().get(sources, targets, callback=callback, **options)
+
+    def cp_file(self, path1: str, path2: str, **options: Any) -> None:
+        """Copy the file `path1` to the name `path2`."""
+        refuse_tag(options)
+        self.copy([path1], [path2])
+
+    def copy(
+        self,
+        path1: Any,
+        path2: Any,
+        recursive: bool = False,
+        maxdepth: int | None = None,
+        on_error: str | None = None,
+        **options: Any,
+    ) -> None:
+        """Copy what `path1` matches. Only files that are copied out of a directory are read.
+
+        Files that have disappeared are skipped if `on_error` is "ignore", which is the default for
+        a recursive copy.
+        """
+        refuse_tag(options)
+        on_error = on_error or ("ignore" if recursive else "raise")
+        ignored = () if on_error == "raise" else (FileNotFoundError,)
+        with require_same_directories(self._look_up):
+            paths = self._copy_planner.pair_paths(path1, path2, recursive, maxdepth, self.isdir)
+            keep_directories = recursive and maxdepth is None
+            for step in self._copy_planner.plan_copy(
+                *paths, keep_directories=keep_directories, ignored=ignored
+            ):
+                with suppress(*ignored), translate_errors(step.task.name):
+                    self._run_copy_step(step)
+
+    def _run_copy_step(self, step: CopyStep) -> None:
+        task, (name, tag) = step
+        if not task.path:
+            self._copy_entry(step, move=False)
+            return
+        # Only an export has the file's permissions, without which the copy could be more open.
+        with TemporaryDirectory(dir=get_scratch_directory()) as directory:
+            path = os.path.join(directory, "file")
+            self.get_file(join_tag(f"{task.name}/{task.path}", task.tag), path)
+            self.put_file(path, join_tag(name, tag))
+
+    def mv(
+        self,
+        path1: Any,
+        path2: Any,
+        recursive: bool = False,
+        maxdepth: int | None = None,
+        **options: Any,
+    ) -> None:
+        """Rename the entries that `path1` matches. Only a pattern needs `recursive`.
+
+        The base class copies and then deletes `path1`, including anything that it did not copy.
+        """
+        refuse_tag(options)
+        for step in self._copy_planner.plan_move(path1, path2, recursive, maxdepth):
+            self._copy_entry(step, move=True)
+
+    def _copy_entry(self, step: CopyStep, *, move: bool) -> None:
+        task, (name, tag) = step
+        source = TaskQuery(task.name, task.tag)
+        request = CopyRequest(source, name, tag, replace=True, move=move, spares_directory=True)
+        target = TaskQuery(name, tag)
+        with translate_write_errors(self._connect, target), translate_errors(task.name):
+            self._connect().send(request)
+
+    def _connect(self) -> ControlClient:
+        return self._cache._start_call(None)
+
+    def mkdir(self, path: str, create_parents: bool = True, **_options: Any) -> None:
+        """Do nothing, because directories exist implicitly, as in an object store."""
+
+    def makedirs(self, path: str, exist_ok: bool = False) -> None:
+        """Do nothing; see `mkdir`."""
+
+    def rmdir(self, path: str) -> None:
+        """Do nothing; see `mkdir`."""
+
+    def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
+        """Delete entries on all nodes, including those under `path` if `recursive`.
+
+        A directory task can only be deleted as a whole, so `maxdepth` spares it. Nothing is deleted
+        if one of the paths is missing or cannot be deleted.
+        """
+        tasks = self._delete_planner.plan(path, recursive=recursive, maxdepth=maxdepth)
+        for cid, tag in dict.fromkeys((task.name, task.tag) for task in tasks):
+            # Another client may have been faster.
+            with translate_errors(cid), suppress(EntryNotFound):
+                self._cache.delete(cid, tag)
+
+    def rm_file(self, path: str) -> None:
+        """Delete one file on all nodes. `path` is not a pattern."""
+        (task,) = self._delete_planner.select_tasks(path, recursive=False, maxdepth=None)
+        with translate_errors(path):
+            self._cache.delete(task.name, task.tag)
+
+    def expand_path(
+        self, path: Any, recursive: bool = False, maxdepth: int | None = None, **options: Any
+    ) -> list[str]:
+        """Expand globs and directories. See `is_pattern` for which paths are globs."""
+        items = [path] if isinstance(path, str | os.PathLike) else path
+        paths = [self._strip_protocol(item) for item in items]
+        literals = {item for item in paths if has_magic(item) and not self.is_pattern(item)}
+        expanded = {self.info(item)["name"] for item in literals}
+        if recursive:
+            for item in literals:
+                expanded |= set(self.find(item, maxdepth=maxdepth, withdirs=True))
+        others = [item for item in paths if item not in literals]
+        if others:
+            expanded |= set(super().expand_path(others, recursive, maxdepth, **options))
+        # A tag can stand after any component, so one file may have several spellings.
+        spellings = {split_tag(path): path for path in sorted(expanded)}
+        return [spellings[key] for key in sorted(spellings)]
+
+    def glob(self, path: str, maxdepth: int | None = None, **options: Any) -> Any:
+        """Return the paths that match the pattern `path`, among the names that have its tag."""
+        _, tag = split_tag(path)
+        pattern = re.sub(TAG_PATTERN, "", move_slash_behind_tag(path))
+        is_detailed = options.pop("detail", False)
+        view = _GlobView(self, tag, merges_slashes="//" not in self._strip_protocol(pattern))
+        found = {}
+        for match in view.glob(pattern, maxdepth, detail=True, **options).values():
+            for info in match.get("spellings", [match]):
+                # The tag comes last, or pyarrow would take `DIRECTORY?tag=v1` for a partition.
+                name = join_tag(info["name"], tag)
+                found[name] = info | {"name": name}
+        return found if is_detailed else list(found)
+
+    def open(
+        self,
+        path: str,
+        mode: str = "rb",
+        block_size: int | None = None,
+        cache_options: Any = None,
+        compression: str | None = None,
+        **options: Any,
+    ) -> Any:
+        """Open a file as fsspec does, except that closing a compressed one publishes it."""
+        method = get_compression(path, compression)
+        if method is None or mode not in ("wb", "xb"):
+            return super().open(path, mode, block_size, cache_options, method, **options)
+        file = super().open(path, mode, **options)
+        return CompressedWriter(compr[method](file, mode="w"), file)
+
+    def _open(
+        self, path: str, mode: str = "rb", autocommit: bool = True, **options: Any
+    ) -> io.BufferedIOBase:
+        refuse_tag(options)
+        name, tag = split_tag(path)
+        if mode in ("wb", "xb"):
+            is_exclusive = mode == "xb"
+            # This only fails early. The node checks again, atomically, when the file is closed.
+            if is_exclusive and self.exists(path):
+                raise make_os_error(errno.EEXIST, path)
+            return self._cache._open_writer(
+                name,
+                tag,
+                Deadline(),
+                is_exclusive=is_exclusive,
+                copies=self._copies,
+                autocommit=autocommit,
+                writer_type=FileWriter,
+            )
+        if mode != "rb":
+            raise NotImplementedError(f"invalid mode: {mode!r}\nhint: use 'rb', 'wb' or 'xb'")
+        is_checked = vars(self._thread_state).pop("checked_path", None) == path
+        file, path = self._open_version(name, tag), join_tag(name, tag)
+        return FooterCheckingReader(file, path, tag, self._footers, may_reuse_footer=is_checked)
+
+    def _open_version(self, name: str, tag: str) -> EntryFile:
+        if not name:
+            raise make_os_error(errno.ENOENT, name)
+        task, deadline = TaskQuery(name, tag), Deadline()
+        request = ContentRequest(task, sparse=not self._whole, only_if_file=True, fails_fast=True)
+        with translate_errors(join_tag(name, tag)):
+            file = EntryFile(partial(self._cache._connect, deadline), deadline, request)
+        note_directory(file.found, tag)
+        return file
+
+    def _look_up(self, name: str, tag: str) -> StatResult:
+        return self._stat(name, tag, holders=False)
+
+    def _stat(self, name: str, tag: str, *, holders: bool = True) -> StatResult:
+        """Describe an entry or a path inside one, or raise `FileNotFoundError`.
+
+        With `holders`, raise `NodeUnreachable` unless one of them responds.
+        """
+        if not name:
+            raise make_os_error(errno.ENOENT, name)
+        with translate_errors(join_tag(name, tag)):
+            found = self._connect().send(StatRequest(TaskQuery(name, tag), holders=holders))
+        note_directory(found, tag)
+        return found
+
+    def _has_tasks_under(self, name: str, tag: str) -> bool:
+        """Return whether any name starts with `name/`, without listing the others."""
+        prefix = f"{name}/"
+        for page in self._connect().iter_cluster_task_pages(prefix):
+            if any(task.tag == tag for task in page.entries):
+                return True
+            require_complete(page, prefix)
+        return False
+
+    def _list_tasks_under(self, name: str, tag: str) -> dict[str, ClusterEntry]:
+        """Return the entries whose names start with `name/`, by relative name."""
+        prefix = f"{name}/" if name else ""
+        tasks = require_complete(self._connect().list_cluster_tasks(prefix), prefix)
+        return {task.name.removeprefix(prefix): task for task in tasks if task.tag == tag}
+
+
+class _GlobView(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no types
+    """The names with one tag, under paths that fsspec's patterns can match.
+
+    Those lack the tag, whose `?` is a wildcard. With `merges_slashes`, `out/*` matches `out//b`.
+    """
+
+    protocol = CacheFileSystem.protocol
+    cachable = False
+    _strip_protocol = CacheFileSystem._strip_protocol
+
+    def __init__(self, files: CacheFileSystem, tag: str, *, merges_slashes: bool) -> None:
+        super().__init__()
+        self._files = files
+        self._tag = tag
+        self._merges_slashes = merges_slashes
+
+    def find(self, path: str, **options: Any) -> dict[str, FileInfo]:
+        """Return the `spellings` of each path, which are the infos of the names that it has."""
+        found: dict[str, FileInfo] = {}
+        for info in self._files.find(join_tag(path.rstrip("/"), self._tag), **options).values():
+            name = re.sub(TAG_PATTERN, "", info["name"]).lstrip("/")
+            key = re.sub("/+", "/", name) if self._merges_slashes else name
+            merged = found.setdefault(key, {"type": info["type"], "spellings": []})
+            merged["spellings"].append(info | {"name": name})
+        return found
+
+    def info(self, path: str, **options: Any) -> FileInfo:
+        return self._files.info(join_tag(path, self._tag), **options) | {"name": path}
+
+    def exists(self, path: str, **options: Any) -> bool:
+        return self._files.exists(join_tag(path, self._tag), **options)
+
+
+def _make_unlistable_error(path: str, name: str) -> OSError:
+    message = f"cannot list {name!r}: no path can name it\nhint: rename it with Cache.move"
+    return OSError(errno.EINVAL, message, path)
+
+
+def _select_ranges(name: str, ranges: Sequence[_Range]) -> str | FileRanges:
+    """Return an item of a batch. Offsets may be integers of NumPy, which JSON lacks."""
+    if ranges == [_WHOLE_FILE]:
+        return name
+    return FileRanges(name, tuple((_to_offset(start), _to_offset(end)) for start, end in ranges))
+
+
+def _to_offset(value: int | None) -> int | None:
+    return None if value is None else operator.index(value)
+
+
+def _to_open_mode(mode: str) -> str:
+    """Translate the `mode` of `pipe_file` and `put_file` to that of `open`."""
+    if mode not in ("create", "overwrite"):
+        raise ValueError(f"invalid mode: {mode!r}\nhint: use 'create' or 'overwrite'")
+    return "xb" if mode == "create" else "wb"
+
+
+def _build_info(path: str, task: StatResult | ClusterEntry) -> FileInfo:
+    # `datasets` keys its cache by the ETag. A path in a directory has that of the directory.
+    info = {"name": path, "size": task.size, "type": "file"}
+    if task.kind == "tree":
+        info = _build_prefix_info(path)
+    info |= {"ETag": task.digest, "mtime": task.created_at}
+    is_inner_path = isinstance(task, StatResult) and task.path
+    return info if is_inner_path else info | {"digest": task.digest}
+
+
+def _build_prefix_info(path: str) -> FileInfo:
+    return {"name": path, "size": 0, "type": "directory"}

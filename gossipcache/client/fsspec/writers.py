@@ -1,0 +1,143 @@
+"""The files that fsspec writes to."""
+
+from __future__ import annotations
+
+import errno
+import gc
+import io
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+from weakref import ref
+
+from gossipcache.client.fsspec.errors import translate_write_errors
+from gossipcache.client.library.file import EntryWriter, find_text_wrappers
+from gossipcache.client.transport.api import Upload
+from gossipcache.client.transport.warnings import warning_handler
+from gossipcache.errors import (
+    Conflict,
+    Interrupted,
+)
+from gossipcache.model.results import ImportResult
+from gossipcache.requests import TaskQuery
+
+if TYPE_CHECKING:
+    from _typeshed import ReadableBuffer
+
+
+class CompressedWriter(io.BufferedIOBase):
+    """Closes a file after its compressor. Most of those leave it open, and so unpublished."""
+
+    def __init__(self, compressor: io.BufferedIOBase, file: FileWriter) -> None:
+        self._compressor = compressor
+        self._file = file
+        self._dealloc_warn = file._dealloc_warn
+        self._has_wrapper = False
+        file.compressor = ref(compressor)
+
+    def readable(self) -> bool:
+        """Return False. An `io.TextIOWrapper` asks this when it is created."""
+        self._has_wrapper = True
+        return False
+
+    def writable(self) -> bool:
+        return True
+
+    def write(self, buffer: ReadableBuffer, /) -> int:
+        return self._compressor.write(buffer)
+
+    def tell(self) -> int:
+        return self._compressor.tell()
+
+    def close(self) -> None:
+        super().close()
+        self._compressor.close()
+        self._file.close()
+
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        if error is None and self._has_wrapper and not self.closed:
+            for wrapper in find_text_wrappers(self):
+                wrapper.flush()
+        self.close()
+
+    def __del__(self) -> None:
+        # The base class would close the file, and so publish it although it may be incomplete.
+        self._dealloc_warn(self)
+        self._compressor.close()
+
+
+class FileWriter(EntryWriter):
+    """An `EntryWriter` that raises the built-in exceptions.
+
+    A block of `fsspec.open` ends by asking for `closed`, flushing and closing. That flush passes on
+    no text, so `close` goes by the state before the question.
+    """
+
+    _had_pending_text = False
+    compressor: ref[io.BufferedIOBase] | None = None
+
+    @property
+    def closed(self) -> bool:
+        self._had_pending_text = self._may_have_pending_text
+        return super().closed
+
+    def write(self, buffer: ReadableBuffer, /) -> int:
+        self._had_pending_text = False
+        return super().write(buffer)
+
+    def _find_wrappers(self) -> list[io.TextIOWrapper]:
+        # The wrapper of `fsspec.open` looks as if it held text, but it is among the newest objects.
+        young = (item for generation in (0, 1) for item in gc.get_objects(generation))
+        wrappers = [item for item in young if issubclass(type(item), io.TextIOWrapper)]
+        ours = [item for item in wrappers if id(self) in map(id, gc.get_referents(item))]
+        return ours if len(ours) == self._wrapper_count else super()._find_wrappers()
+
+    def close(self) -> None:
+        if sys.exception() is self._error_at_open and not self._is_wrapper_collected:
+            self._may_have_pending_text |= self._had_pending_text
+            self._prepare_end_of_block()
+        super().close()
+
+    def commit(self) -> None:
+        if self._is_finished:
+            return
+        if not (self._autocommit or self.closed):  # A transaction has ended.
+            self._collect_unclosed()
+        with self._translate_errors():
+            super().commit()
+        assert self.result is not None
+        log_warnings(self.result)
+
+    def _collect_unclosed(self) -> None:
+        """Collect the text of a file that is still open, or raise if a compressor holds data."""
+        compressor = self.compressor and self.compressor()
+        if compressor and not compressor.closed:
+            compressor.close()  # It would write to the file when it is collected.
+            self.discard()
+            raise Interrupted(
+                f"cannot import {self.name!r}: its compressor is still open",
+                "close the file before the transaction ends",
+            )
+        self._prepare_end_of_block()
+
+    def _send(self, data: ReadableBuffer) -> Upload:
+        with self._translate_errors():
+            return super()._send(data)
+
+    @contextmanager
+    def _translate_errors(self) -> Iterator[None]:
+        task = TaskQuery(str(self.name), self._request.tag)
+        with translate_write_errors(self._find_node, task):
+            try:
+                yield
+            except Conflict as error:
+                if self._request.replace or error.code != Conflict.code:
+                    raise
+                raise FileExistsError(errno.EEXIST, error.message, self.name) from error
+
+
+def log_warnings(result: ImportResult) -> None:
+    """Log problems such as missing copies, because fsspec's callers never see the result."""
+    for warning in result.warnings:
+        warning_handler.get()(warning)

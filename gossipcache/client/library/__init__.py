@@ -1,0 +1,1 @@
+"""The public library. Start with `cache.Cache`, which `async_cache` wraps."""

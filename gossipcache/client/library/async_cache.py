@@ -1,0 +1,504 @@
+"""The async version of `Cache`, for Trio and asyncio.
+
+The node queues its own work, so calls wait here only to protect this process's descriptors and
+threads. There are two kinds of slots:
+
+- A call holds a slot while it runs in a thread. It waits for nothing but the node, so the slot
+  always comes back.
+- A large write and `get_or_create` keep a connection while the program's own code runs. That code
+  may be waiting for those who queue behind it, so their slots are renewed if the queue stalls.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import resource
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from contextvars import ContextVar
+from functools import partial, wraps
+from pathlib import Path, PurePath
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    AnyStr,
+    Concatenate,
+    Generic,
+    Literal,
+    ParamSpec,
+    Self,
+    TypeVar,
+    overload,
+)
+
+from anyio import (
+    CapacityLimiter,
+    Lock,
+    Semaphore,
+    from_thread,
+    get_cancelled_exc_class,
+    move_on_after,
+    to_thread,
+)
+from anyio.lowlevel import RunVar
+
+from gossipcache.client.library.arguments import AnyPath, require_byte_view
+from gossipcache.client.library.cache import Cache
+from gossipcache.client.library.file import WRITE_BUFFER_BYTES, EntryWriter, TextEntryWriter
+from gossipcache.client.transport.deadline import Deadline
+from gossipcache.errors import UsageError, is_thread_limit, make_thread_limit_error
+from gossipcache.model.results import (
+    ClusterEntry,
+    EntryVersion,
+    ImportResult,
+    LocalEntry,
+    ProgressCallback,
+)
+from gossipcache.requests import TaskQuery, Version
+
+if TYPE_CHECKING:
+    from _typeshed import ReadableBuffer
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+MAX_CONCURRENT_CALLS = 1000
+"""Each call takes a thread and a connection. A node accepts slightly more connections."""
+CALL_DESCRIPTORS, CREATE_DESCRIPTORS, FILE_CALL_DESCRIPTORS = 1, 3, 12
+"""What we reserve for a call, for `get_or_create`, and for a call that works on files.
+
+Each kind of call may reserve half of the process's limit. A call on files rarely needs its whole
+share, which leaves room for the connection slots and for the program.
+"""
+MAX_PROMPT_CONNECTIONS = 160
+"""So many connection slots are renewed without a stall. A system-wide node accepts more of them."""
+STALL_S = 0.5
+"""A queue has stalled if no slot has come back for so long."""
+MAX_STALLS = 60
+"""After so many stalls we go ahead even if descriptors are scarce. An error beats a hang."""
+_WRITE_HINT = "build the text first, and then await file.write(text)"
+
+_queues: RunVar[dict[tuple[int, int | None], _SlotQueue]] = RunVar("gossipcache")
+"""For each event loop, by the descriptors of a slot and the depth."""
+_depth = ContextVar("gossipcache", default=0)
+"""How many slots of `_hold_connection_slot` the running code is nested in."""
+
+
+def _make_async(
+    sync_method: Callable[Concatenate[Cache, P], R], descriptors: int = CALL_DESCRIPTORS
+) -> Callable[Concatenate[AsyncCache, P], Coroutine[Any, Any, R]]:
+    """Wrap a `Cache` method so that it runs in a worker thread.
+
+    Calls wait for each other only if the process would otherwise run out of descriptors or threads.
+    """
+
+    @wraps(sync_method)
+    async def method(self: AsyncCache, /, *args: P.args, **options: P.kwargs) -> R:
+        keywords: dict[str, Any] = options
+        progress = keywords.get("progress")
+        if progress is not None:
+            keywords["progress"] = partial(from_thread.run_sync, progress)
+        async with _hold_slot(keywords.get("timeout_s"), descriptors) as remaining_s:
+            keywords["timeout_s"] = remaining_s
+            return await self._run_in_thread(lambda cache: sync_method(cache, *args, **options))
+
+    return method
+
+
+class _SlotQueue:
+    """Hands out slots in order.
+
+    If it `is_renewable`, it starts a new set of slots when it stalls, or while few are in use. The
+    holders return theirs to the old set, so the limit is back to normal once they have ended.
+    """
+
+    def __init__(self, descriptors: int, *, is_renewable: bool) -> None:
+        self.reserved_descriptors = 0
+        self._is_renewable = is_renewable
+        self._limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        # Renewable sets are small, because all of them come on top of the slots for calls.
+        count = self._limit / 32 if is_renewable else self._limit / 2 / descriptors
+        self._count = min(math.ceil(count), MAX_CONCURRENT_CALLS)
+        self._prompt_descriptors = min(self._limit / 6, MAX_PROMPT_CONNECTIONS) * descriptors
+        self._slots = Semaphore(self._count)
+        self._head = Lock()
+
+    async def acquire(self) -> Semaphore:
+        """Wait for a slot, and return the semaphore to release."""
+        async with self._head:  # Only the first in the queue watches for a stall.
+            if self._is_renewable and not await self._wait_for_free_slot():
+                self._slots = Semaphore(self._count)
+            await self._slots.acquire()
+            return self._slots
+
+    async def _wait_for_free_slot(self) -> bool:
+        """Return True once a slot is free, or False if it is time for new ones."""
+        if not self._slots.value and self._has_spare_descriptors():
+            return False
+        for _ in range(MAX_STALLS):
+            with move_on_after(STALL_S):
+                async with self._slots:
+                    return True
+            # Holders that are merely slow look the same, so we are in no hurry for the last third.
+            reserved = sum(queue.reserved_descriptors for queue in _queues.get().values())
+            if reserved < self._limit * 2 / 3:
+                break
+        return False
+
+    def _has_spare_descriptors(self) -> bool:
+        """Return whether few slots are in use, and the program's own files leave room for more."""
+        if self.reserved_descriptors >= self._prompt_descriptors:
+            return False
+        with suppress(OSError):  # Even the listing needs a descriptor.
+            open_count = len(os.listdir("/proc/self/fd"))
+            return open_count + self.reserved_descriptors < self._limit * 2 / 3
+        return False
+
+
+@asynccontextmanager
+async def _hold_slot(
+    timeout_s: float | None, descriptors: int = CALL_DESCRIPTORS, depth: int | None = None
+) -> AsyncIterator[float | None]:
+    """Hold a slot during the block, and yield what is left of `timeout_s`, or raise `TimedOut`."""
+    queues, key = _queues.get({}), (descriptors, depth)
+    if key not in queues:
+        queues[key] = _SlotQueue(descriptors, is_renewable=depth is not None)
+        _queues.set(queues)
+    queue, deadline, action = queues[key], Deadline(timeout_s), "start the call"
+    while True:
+        with move_on_after(deadline.remaining_s):
+            slots = await queue.acquire()
+            break
+        deadline.check(action)
+    queue.reserved_descriptors += descriptors
+    try:
+        yield deadline.delegate(action)
+    finally:
+        queue.reserved_descriptors -= descriptors
+        slots.release()
+
+
+@asynccontextmanager
+async def _hold_connection_slot(
+    timeout_s: float | None, descriptors: int
+) -> AsyncIterator[float | None]:
+    """Hold a slot for a connection that stays open while the program's own code runs.
+
+    Each depth has its own slots, so that a nested block does not queue behind those that wait for
+    the outer one to end.
+    """
+    depth = _depth.get()
+    async with _hold_slot(timeout_s, descriptors, depth) as remaining_s:
+        _depth.set(depth + 1)
+        try:
+            yield remaining_s
+        finally:
+            # Files may be written in one task and closed in another, and in any order, so `reset`
+            # does not work.
+            _depth.set(min(depth, _depth.get()))
+
+
+class AsyncCache:
+    """An async version of `Cache` for Trio and asyncio programs.
+
+        async with AsyncCache() as cache:
+            path = await cache.get("model", "v1")
+
+    Cancelling a call also cancels its work in the node. `progress` callbacks run in the event
+    loop's thread.
+
+    Args:
+        home: The node's home directory; see `Cache`.
+        start: Whether to start a node if none is running; see `Cache`.
+        consistent: Whether reads require a quorum of schedulers; see `Cache`.
+    """
+
+    def __init__(
+        self, home: AnyPath | None = None, *, start: bool = True, consistent: bool = False
+    ) -> None:
+        self._cache = Cache(home, start=start, consistent=consistent)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_exc_info: object) -> None:
+        self._cache.close()
+
+    def __repr__(self) -> str:
+        return f"Async{self._cache!r}"
+
+    import_file = _make_async(Cache.import_file, FILE_CALL_DESCRIPTORS)
+    import_files = _make_async(Cache.import_files, FILE_CALL_DESCRIPTORS)
+    import_bytes = _make_async(Cache.import_bytes)
+    get = _make_async(Cache.get, FILE_CALL_DESCRIPTORS)
+    read = _make_async(Cache.read)
+    read_many = _make_async(Cache.read_many)
+    files = _make_async(Cache.files)
+    export = _make_async(Cache.export, FILE_CALL_DESCRIPTORS)
+    export_files = _make_async(Cache.export_files, FILE_CALL_DESCRIPTORS)
+    exists = _make_async(Cache.exists)
+    stat = _make_async(Cache.stat)
+    history = _make_async(Cache.history)
+    push = _make_async(Cache.push)
+    copy = _make_async(Cache.copy)
+    move = _make_async(Cache.move)
+    rollback = _make_async(Cache.rollback)
+    delete = _make_async(Cache.delete)
+    delete_prefix = _make_async(Cache.delete_prefix)
+    pin = _make_async(Cache.pin)
+    unpin = _make_async(Cache.unpin)
+    pins = _make_async(Cache.pins)
+    usage = _make_async(Cache.usage)
+    gc = _make_async(Cache.gc)
+    status = _make_async(Cache.status)
+    members = _make_async(Cache.members)
+
+    @overload
+    async def list(
+        self, prefix: str = "", *, local: Literal[False] = False, timeout_s: float | None = None
+    ) -> tuple[ClusterEntry, ...]: ...
+
+    @overload
+    async def list(
+        self, prefix: str = "", *, local: Literal[True], timeout_s: float | None = None
+    ) -> tuple[LocalEntry, ...]: ...
+
+    async def list(
+        self, prefix: str = "", *, local: Any = False, timeout_s: float | None = None
+    ) -> Any:
+        """List the entries of the cluster or of this node; see `Cache.list`."""
+        return await _make_async(Cache.list)(self, prefix, local=local, timeout_s=timeout_s)
+
+    async def get_or_create(
+        self,
+        name: str,
+        create: Callable[[Path], Awaitable[object]],
+        tag: str = "",
+        *,
+        ttl_s: float | None = None,
+        copies: int | None = None,
+        times: bool = False,
+        timeout_s: float | None = None,
+        progress: ProgressCallback | None = None,
+    ) -> Path:
+        """Get an entry, or await `create(path)` to create it; see `Cache.get_or_create`."""
+        cache = self._cache._clone()
+        async with (
+            _hold_connection_slot(timeout_s, CREATE_DESCRIPTORS) as remaining_s,
+            from_thread.BlockingPortal() as portal,
+        ):
+            call = partial(
+                cache.get_or_create,
+                name,
+                partial(portal.call, create),
+                tag,
+                ttl_s=ttl_s,
+                copies=copies,
+                times=times,
+                timeout_s=remaining_s,
+                progress=progress and (lambda event: from_thread.run_sync(progress, event)),
+            )
+            try:
+                return await _call_in_thread(cache, call)
+            except Exception as error:
+                failure = error  # The portal would wrap it in an exception group.
+        raise failure
+
+    @overload
+    def open(
+        self,
+        name: str,
+        mode: Literal["rb"] = "rb",
+        *,
+        tag: str = "",
+        path: str | PurePath | None = None,
+        whole: bool = True,
+        digest: str | None = None,
+        publisher: str | None = None,
+        version: Version | None = None,
+        timeout_s: float | None = None,
+    ) -> AbstractAsyncContextManager[AsyncEntryFile[bytes]]: ...
+
+    @overload
+    def open(
+        self,
+        name: str,
+        mode: Literal["wb", "xb"],
+        *,
+        tag: str = "",
+        ttl_s: float | None = None,
+        copies: int | None = None,
+        no_wait: bool = False,
+        pin: bool = False,
+        if_digest: str | None = None,
+        timeout_s: float | None = None,
+    ) -> AbstractAsyncContextManager[AsyncEntryFile[bytes]]: ...
+
+    @overload
+    def open(
+        self,
+        name: str,
+        mode: Literal["r", "rt"],
+        *,
+        tag: str = "",
+        encoding: str | None = None,
+        errors: str | None = None,
+        newline: str | None = None,
+        path: str | PurePath | None = None,
+        whole: bool = True,
+        digest: str | None = None,
+        publisher: str | None = None,
+        version: Version | None = None,
+        timeout_s: float | None = None,
+    ) -> AbstractAsyncContextManager[AsyncEntryFile[str]]: ...
+
+    @overload
+    def open(
+        self,
+        name: str,
+        mode: Literal["w", "wt", "x", "xt"],
+        *,
+        tag: str = "",
+        encoding: str | None = None,
+        errors: str | None = None,
+        newline: str | None = None,
+        ttl_s: float | None = None,
+        copies: int | None = None,
+        no_wait: bool = False,
+        pin: bool = False,
+        if_digest: str | None = None,
+        timeout_s: float | None = None,
+    ) -> AbstractAsyncContextManager[AsyncEntryFile[str]]: ...
+
+    @asynccontextmanager
+    async def open(
+        self,
+        name: str,
+        mode: Any = "rb",
+        *,
+        tag: str = "",
+        timeout_s: float | None = None,
+        **options: Any,
+    ) -> AsyncIterator[AsyncEntryFile[Any]]:
+        """Open an entry for the duration of an `async with` block; see `Cache.open`.
+
+        A write that is cancelled or not awaited publishes nothing. The file is unusable after a
+        cancelled call.
+        """
+        cache = self._cache._clone()
+        async with _hold_slot(timeout_s):
+            file = await _call_in_thread(
+                cache, lambda: cache.open(name, mode, tag=tag, timeout_s=timeout_s, **options)
+            )
+        async_file = AsyncEntryFile[Any](cache, file, timeout_s)
+        try:
+            yield async_file
+            if async_file._unawaited_write_count:  # As after `json.dump(value, file)`.
+                raise UsageError(f"cannot import {name!r}: a write was not awaited", _WRITE_HINT)
+            async with _hold_slot(timeout_s):
+                await _call_in_thread(cache, lambda: file.__exit__(None, None, None))
+        finally:
+            if isinstance(file, EntryWriter | TextEntryWriter):
+                file.discard()
+            await async_file._slot.aclose()
+
+    def watch(
+        self, name: str, tag: str = "", *, timeout_s: float | None = None
+    ) -> AsyncIterator[EntryVersion]:
+        """Return an async iterator over the versions of an entry; see `Cache.watch`."""
+        return _VersionIterator(self, TaskQuery(name, tag), timeout_s)
+
+    async def _run_in_thread(self, work: Callable[[Cache], R]) -> R:
+        cache = self._cache._clone()
+        return await _call_in_thread(cache, partial(work, cache))
+
+
+class AsyncEntryFile(Generic[AnyStr]):
+    """The binary or text file that `AsyncCache.open` yields."""
+
+    def __init__(self, cache: Cache, file: Any, timeout_s: float | None) -> None:
+        self._cache, self._file, self._timeout_s = cache, file, timeout_s
+        self._slot = AsyncExitStack()
+        """Holds the slot of a large write until the block ends."""
+        self._has_slot = False
+        self._unawaited_write_count = 0
+
+    @property
+    def result(self) -> ImportResult | None:
+        """The entry that a written file was published as, once the block has exited."""
+        return self._file.result if isinstance(self._file, EntryWriter | TextEntryWriter) else None
+
+    async def read(self, count: int = -1) -> AnyStr:
+        """Read up to `count` bytes or characters, or the rest of the file."""
+        async with _hold_slot(self._timeout_s):
+            data: AnyStr = await _call_in_thread(self._cache, partial(self._file.read, count))
+            return data
+
+    def write(self, data: ReadableBuffer | str) -> Coroutine[Any, Any, int]:
+        """Append all of `data`, and return its size in bytes or characters. Await this."""
+        self._unawaited_write_count += 1
+        return self._write(data)
+
+    async def _write(self, data: ReadableBuffer | str) -> int:
+        self._unawaited_write_count -= 1
+        # A writer connects when its buffer is full, and stays connected.
+        if not self._has_slot and self._may_fill_buffer(data):
+            self._has_slot = True
+            slot = _hold_connection_slot(self._timeout_s, CALL_DESCRIPTORS)
+            try:
+                await self._slot.enter_async_context(slot)
+            except BaseException:
+                self._cache._abort_calls()  # The file must not be published without `data`.
+                raise
+        return int(await _call_in_thread(self._cache, partial(self._file.write, data)))
+
+    def _may_fill_buffer(self, data: Any) -> bool:
+        if isinstance(self._file, TextEntryWriter):  # A character takes up to four bytes.
+            return self._file.binary_file.tell() + 4 * len(data) >= WRITE_BUFFER_BYTES
+        return bool(self._file.tell() + len(require_byte_view(data)) >= WRITE_BUFFER_BYTES)
+
+    async def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
+        """Change the position of a file that is open for reading, and return the new one."""
+        return int(await _call_in_thread(self._cache, partial(self._file.seek, offset, whence)))
+
+    async def tell(self) -> int:
+        """Return the current position."""
+        return int(await _call_in_thread(self._cache, self._file.tell))
+
+
+async def _call_in_thread(cache: Cache, work: Callable[[], R]) -> R:
+    """Run `work`, which uses `cache`, in a worker thread.
+
+    On cancellation we shut down its connections, which stops both the node's work and the thread.
+    """
+    limiter = CapacityLimiter(1)  # The default one would make unrelated calls wait for each other.
+    try:
+        return await to_thread.run_sync(work, abandon_on_cancel=True, limiter=limiter)
+    except get_cancelled_exc_class():
+        cache._abort_calls()
+        raise
+    except RuntimeError as error:
+        if not is_thread_limit(error):
+            raise
+        cache._abort_calls()  # A file must not be published without the data of this call.
+        raise make_thread_limit_error() from error
+
+
+class _VersionIterator(AsyncIterator[EntryVersion]):
+    """The async iterator returned by `AsyncCache.watch`.
+
+    This is a class because Trio warns about abandoned async generators.
+    """
+
+    def __init__(self, cache: AsyncCache, task: TaskQuery, timeout_s: float | None) -> None:
+        self._cache, self._task, self._timeout_s = cache, task, timeout_s
+        self._last: EntryVersion | None = None
+
+    async def __anext__(self) -> EntryVersion:
+        task, last = self._task, self._last
+        version = await self._cache._run_in_thread(
+            lambda cache: cache._wait_for_version(task, last, self._timeout_s)
+        )
+        self._last = version
+        return version

@@ -1,0 +1,1 @@
+"""Requests to a node over its Unix socket. Start with `api.ControlClient`, which runs on `http`."""

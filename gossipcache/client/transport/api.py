@@ -1,0 +1,786 @@
+"""A synchronous client for a node's control API, over its Unix socket.
+
+A call has exclusive use of one pooled connection. Closing that connection, as Ctrl-C does, cancels
+the work in the node. Error responses are raised as the matching class in `gossipcache.errors`.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
+from copy import copy
+from threading import Event
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any, TypeVar
+from urllib.parse import quote, urlencode
+
+import msgspec
+
+from gossipcache.client.transport.caller_errors import raise_if_callers
+from gossipcache.client.transport.deadline import Deadline, ResponseDeadline
+from gossipcache.client.transport.http import (
+    ConnectionPool,
+    HttpConnection,
+    HttpResponse,
+    MalformedResponse,
+    StaleConnection,
+)
+from gossipcache.client.transport.warnings import warning_handler
+from gossipcache.errors import (
+    ConnectionLost,
+    EntryNotFound,
+    GossipcacheError,
+    Interrupted,
+    NodeUnreachable,
+    NotPermitted,
+    QuorumLost,
+    TimedOut,
+    UnsupportedVersion,
+    UsageError,
+    from_code,
+)
+from gossipcache.home.directory import Home
+from gossipcache.home.system_node import explain_missing_node
+from gossipcache.model.fields import JsonObject
+from gossipcache.model.ids import encode_task_name
+from gossipcache.model.results import (
+    ClaimResult,
+    ClusterTasks,
+    ContentResult,
+    EntryVersion,
+    FetchResult,
+    ImportResult,
+    Progress,
+    ProgressCallback,
+)
+from gossipcache.model.warnings import OFFLINE_CAUSE
+from gossipcache.requests import (
+    MAX_TIMEOUT_S,
+    BatchReadRequest,
+    ClaimRequest,
+    ContentRequest,
+    FetchRequest,
+    FileRanges,
+    HistoryRequest,
+    ImportRequest,
+    ListRequest,
+    MirroredRequest,
+    Request,
+    TaskQuery,
+    WatchRequest,
+)
+
+if TYPE_CHECKING:
+    from gossipcache.client.transport.http import Part
+
+Fields = Mapping[str, object]
+R = TypeVar("R")
+
+JSON_TYPE = "application/json"
+NDJSON_TYPE = "application/x-ndjson"
+OCTET_STREAM_TYPE = "application/octet-stream"
+FRAMED_TYPE = "application/vnd.gossipcache.framed"
+RESPONSE_GRACE_S = 5.0
+"""Extra time on top of the node's timeout, so that the node can report the timeout itself."""
+MIN_RETRY_DELAY_S, MAX_RETRY_DELAY_S = 0.02, 0.5
+COPY_BUFFER_BYTES = 1024 * 1024
+CONNECT_TIMEOUT_S = 10.0
+"""For how long we try again while the backlog of the node's socket is full."""
+_SEND_ACTION = "send a request to the node"
+_UNKNOWN_REQUEST_MESSAGES = (
+    "unknown parameter",
+    "invalid parameter: object missing",
+    "no such path",
+    "method not allowed",
+)
+"""How a node refuses a request that it does not declare. Older builds have no code for that."""
+
+
+class ControlClient:
+    """A thread-safe client for a node's control API.
+
+    `HttpConnection` decides whether it talks to the node that uses `home` or to the
+    system-wide node. Clients with the same home directory may share a `pool`. With `consistent`,
+    every request for a task sets `TaskQuery.consistent`, and listings require a quorum too.
+
+    Attributes:
+        deadline: Ends every wait of this client; see `with_deadline`.
+    """
+
+    def __init__(
+        self, home: Home, pool: ConnectionPool | None = None, *, consistent: bool = False
+    ) -> None:
+        self.home = home
+        self._consistent = consistent
+        self._pool = pool or ConnectionPool()
+        self._active: list[HttpConnection] = []
+        self._aborted = Event()
+        self.deadline = Deadline()
+        self.uses_system_node = False
+        """Whether the last call fell back to the system-wide node."""
+
+    def with_deadline(self, deadline: Deadline) -> ControlClient:
+        """Return a client for one call, which may send many requests. `abort` cancels it too.
+
+        The node is told how much time is left for a request, because it knows whom it waits for.
+        Its answer may take `RESPONSE_GRACE_S` longer. A request without a timeout gets no grace.
+        """
+        client = copy(self)
+        client.deadline = deadline
+        return client
+
+    @property
+    def is_aborted(self) -> bool:
+        return self._aborted.is_set()
+
+    def back_off(self, action: str) -> None:
+        """Sleep before another attempt at `action`, for longer as the call gets older.
+
+        Raises `TimedOut` after the deadline, and `Interrupted` after `abort`.
+        """
+        if self.is_aborted:
+            raise Interrupted(f"cannot {action}: the request was cancelled")
+        self.deadline.check(action)
+        delay_s = min(self.deadline.elapsed_s / 20, self.deadline.remaining_s, MAX_RETRY_DELAY_S)
+        self.deadline.sleep(max(delay_s, MIN_RETRY_DELAY_S), action)
+
+    def abort(self) -> None:
+        """Cancel the calls that are running in other threads.
+
+        Those calls, and any later ones, raise `NodeUnreachable`.
+        """
+        self._aborted.set()
+        for connection in list(self._active):
+            connection.shut_down()
+
+    def is_node_listening(self) -> bool:
+        """Return whether a node accepts connections. The connection is kept for the next call."""
+        if self.has_idle_connection():
+            return True
+        try:
+            connection = HttpConnection(self.home, min(self.deadline.remaining_s, RESPONSE_GRACE_S))
+        except OSError as error:
+            raise_if_callers(error)
+            return False
+        self.uses_system_node = connection.uses_system_node
+        self._pool.release(connection)
+        return True
+
+    def has_idle_connection(self) -> bool:
+        """Return whether the pool has a usable connection, without blocking."""
+        connection = self._pool.acquire()
+        if connection is None:
+            return False
+        self._pool.release(connection)
+        return True
+
+    def close(self) -> None:
+        """Close the idle connections."""
+        self._pool.close()
+
+    def send(
+        self,
+        request: Request[R],
+        on_progress: ProgressCallback | None = None,
+        *,
+        timeout_s: float | None = None,
+        fds: Sequence[int] = (),
+    ) -> R:
+        """Run an operation in the node, and return its result.
+
+        Args:
+            timeout_s: The time that the node may take, if the request has no timeout of its own.
+            fds: Descriptors to pass to the node.
+        """
+        with closing(self._start(request, timeout_s=timeout_s, fds=fds)) as response:
+            if request.reports_progress:
+                return _decode_result(type(request), response.read_result(on_progress))
+            return _decode_result(type(request), _parse_json_object(response.read()))
+
+    def list_cluster_tasks(self, prefix: str) -> ClusterTasks:
+        """List all the tasks in the cluster whose names start with `prefix`."""
+        pages = list(self.iter_cluster_task_pages(prefix))
+        silent = {scheduler.node: scheduler for page in pages for scheduler in page.silent}
+        return ClusterTasks(
+            tuple(task for page in pages for task in page.entries),
+            tuple(silent.values()),
+            degraded=any(page.degraded for page in pages),
+        )
+
+    def list_with_mirrored(self, prefix: str) -> ClusterTasks:
+        """Like `list_cluster_tasks`, with one more row for each mirrored model, image or bucket."""
+        listing = self.list_cluster_tasks(prefix)
+        tasks = [*listing.entries, *self.send(MirroredRequest(prefix))]
+        tasks.sort(key=lambda task: (task.name, task.tag))
+        return msgspec.structs.replace(listing, entries=tuple(tasks))
+
+    def iter_cluster_task_pages(self, prefix: str = "") -> Iterator[ClusterTasks]:
+        """Yield the pages of `list_cluster_tasks`, requesting each one on demand."""
+        after: tuple[str | None, str] | None = (None, "")
+        while after is not None:
+            page = self.send(ListRequest(prefix, *after, all=True))
+            if page.degraded and self._consistent:
+                raise QuorumLost(f"cannot list {prefix!r}: {OFFLINE_CAUSE}")
+            yield page
+            after = page.next
+
+    @contextmanager
+    def open_fetch(
+        self,
+        request: FetchRequest,
+        on_progress: ProgressCallback | None = None,
+        scratch_fd: int | None = None,
+    ) -> Iterator[tuple[FetchResult, list[int], Callable[[], None]]]:
+        """Fetch a task, and provide the result, descriptors, and a wait for the verification.
+
+        The caller must close the descriptors. The first is for the content, and the others for its
+        segments. If the store is full, the node writes the content to `scratch_fd` instead and
+        passes no descriptor. Without `scratch_fd`, this raises `NoSpace`.
+
+        The function that waits raises `IntegrityError`; see `FetchRequest.defer_verification`.
+        """
+
+        def wait_until_verified() -> None:
+            if not result.is_verified:
+                response.read_result(None)
+
+        fds = [] if scratch_fd is None else [scratch_fd]
+        with closing(self._start(request, fds=fds)) as response:
+            result = _decode_result(FetchRequest, response.read_interim_result(on_progress))
+            if result.is_verified:
+                response.finish()
+            yield result, response.take_fds(), wait_until_verified
+
+    @contextmanager
+    def open_claim(
+        self, request: ClaimRequest, on_progress: ProgressCallback | None
+    ) -> Iterator[ClaimResult]:
+        """Wait until a task exists or it is our turn to create it.
+
+        Unless it exists, other callers wait until we leave the block.
+        """
+        with closing(self._start(request)) as response:
+            result = _decode_result(ClaimRequest, response.read_interim_result(on_progress))
+            if result.exists:
+                response.finish()
+            yield result
+
+    def import_small(
+        self, request: ImportRequest, data: bytes, on_progress: ProgressCallback | None = None
+    ) -> ImportResult:
+        """Import content that is small enough to be sent along with the request."""
+        # Progress lines slow such an import down, so we request them only if they are needed.
+        accept = JSON_TYPE if on_progress is None else NDJSON_TYPE
+        headers = {"Content-Type": OCTET_STREAM_TYPE, "Accept": accept}
+        with closing(self._start(request, headers, data)) as response:
+            if on_progress is None:
+                return _decode_result(ImportRequest, _parse_json_object(response.read()))
+            return _decode_result(ImportRequest, response.read_result(on_progress))
+
+    def upload(
+        self,
+        request: ImportRequest,
+        parts: Iterable[Part],
+        on_progress: ProgressCallback | None = None,
+        fds: Sequence[int] = (),
+    ) -> ImportResult:
+        """Import content by streaming `parts` as the request body, and passing `fds` along."""
+        with closing(self.start_upload(request, fds)) as upload:
+            for part in parts:
+                upload.send(part)
+            return upload.finish(on_progress)
+
+    def start_upload(
+        self, request: ImportRequest, fds: Sequence[int] = (), *, is_open_ended: bool = False
+    ) -> Upload:
+        """Start an import whose content the caller sends in parts.
+
+        If it is open-ended, the caller restarts the deadline for each, so the node is given none.
+        """
+        headers = {"Content-Type": OCTET_STREAM_TYPE}
+        return Upload(
+            self._start(
+                request, headers, is_open_ended=is_open_ended, fds=fds, expect_continue=True
+            )
+        )
+
+    def run_batch(
+        self, batch: Request[None], entries: Sequence[tuple[Request[R], bytes | None]]
+    ) -> Iterator[tuple[int, R | GossipcacheError, bytes]]:
+        """Send (request, content) pairs, and yield the index, outcome and content of each reply."""
+        body = []
+        for request, content in entries:
+            parameters = self._to_parameters(request)
+            if content is not None:
+                parameters["bytes"] = len(content)
+            body += [json.dumps(parameters).encode(), b"\n", content or b""]
+        with closing(self._start(batch, {"Content-Type": NDJSON_TYPE}, b"".join(body))) as response:
+            line = response.read_line()
+            while line.entry is not None:
+                outcome: R | GossipcacheError
+                try:
+                    outcome = _decode_result(type(entries[line.entry][0]), line.get_result())
+                except GossipcacheError as error:
+                    outcome = _explain_refusal(error)
+                yield line.entry, outcome, b"".join(response.iter_bytes(line.bytes or 0))
+                line = response.read_line()
+            line.get_result()
+            response.finish()
+
+    def read_batch(
+        self, request: BatchReadRequest, files: Sequence[str | FileRanges]
+    ) -> Iterator[tuple[int, list[bytes] | GossipcacheError]]:
+        """Yield the index of each file with its ranges or its error, in the order of arrival."""
+        request = msgspec.structs.replace(request, consistent=self._consistent)
+        body, parts = msgspec.json.encode(files), dict[int, dict[int, list[bytes]]]()
+        with closing(self._start(request, {"Content-Type": JSON_TYPE}, body)) as response:
+            while (line := response.read_line()).entry is not None:
+                if line.error is not None:
+                    parts.pop(line.entry, None)
+                    error = line.error
+                    yield line.entry, from_code(error.code, error.message, error.hint)
+                    continue
+                chunks = parts.setdefault(line.entry, {}).setdefault(line.range, [])
+                chunks += response.iter_bytes(line.bytes or 0)
+                if not line.more:
+                    yield line.entry, list(map(b"".join, parts.pop(line.entry).values()))
+            for warning in line.get_result()["warnings"]:
+                warning_handler.get()(warning)
+            response.finish()
+
+    def wait_for_version(self, task: TaskQuery, after: EntryVersion | None) -> EntryVersion:
+        """Wait until the task has a version newer than `after`, and return the newest one.
+
+        Pass None to accept any version. Keeps waiting across restarts of the node. A consistent
+        client also keeps waiting until a quorum confirms the version.
+        """
+        request = WatchRequest(task)
+        if after is not None:
+            request = WatchRequest(task, after.version, after.digest)
+        while True:
+            try:
+                version = self.send(request).version
+                if version is None:
+                    continue
+                if not self._consistent or version in self.send(HistoryRequest(task)).versions:
+                    return version
+            except (Interrupted, NodeUnreachable, EntryNotFound, TimedOut):
+                pass
+            self.back_off(f"wait for a new version of {task.cid!r}")
+
+    def stream_content(
+        self,
+        request: ContentRequest,
+        *,
+        start: int = 0,
+        stop: int | None = None,
+        on_progress: ProgressCallback | None = None,
+    ) -> ContentStream:
+        """Stream the bytes `[start, stop)` of a task, which the node verifies as it sends them."""
+        headers = {"Accept": FRAMED_TYPE}
+        if start or stop is not None:
+            headers["Range"] = f"bytes={start}-{'' if stop is None else stop - 1}"
+        response = self._start(request, headers)
+        try:
+            return ContentStream(response, on_progress)
+        except BaseException:
+            response.close()
+            raise
+
+    def _to_parameters(self, request: Request[Any]) -> JsonObject:
+        parameters = request.to_parameters()
+        task = getattr(request, "task", None)
+        if task is not None:
+            encode_task_name(task.cid, "")  # An invalid name may not survive being encoded.
+            if self._consistent:
+                parameters["consistent"] = True
+        return parameters
+
+    def _start(
+        self,
+        request: Request[Any],
+        headers: Mapping[str, str] = MappingProxyType({}),
+        content: bytes | None = None,
+        *,
+        is_open_ended: bool = False,
+        **options: Any,
+    ) -> _ApiResponse:
+        """Send `request` to its route. `options` are those of `_send_http`."""
+        method, path = request.route.split()
+        parameters = self._to_parameters(request)
+        if hasattr(request, "timeout_s") and not is_open_ended:
+            remaining_s = self.deadline.delegate(_SEND_ACTION)
+            if remaining_s is not None:  # In a request, 0 means unlimited.
+                parameters["timeout_s"] = min(remaining_s, request.timeout_s or math.inf)
+            elif (request.timeout_s or 0) > MAX_TIMEOUT_S:
+                parameters["timeout_s"] = 0
+            options["timeout_s"] = options.get("timeout_s") or request.timeout_s
+            options["grace_s"] = RESPONSE_GRACE_S
+        if "{name}" in path:
+            path = path.format(name=quote(parameters.pop("name"), safe=""))
+        while True:
+            try:
+                if method in ("POST", "PUT") and "Content-Type" not in headers:
+                    return self._send_http(method, path, None, parameters, **options)
+                return self._send_http(method, path, parameters, content, headers, **options)
+            except GossipcacheError as error:
+                dispensable = parameters.keys() & request.dispensable
+                if not (dispensable and error.message.startswith(_UNKNOWN_REQUEST_MESSAGES)):
+                    raise _explain_refusal(error) from error.__cause__
+                for name in dispensable:
+                    del parameters[name]
+
+    def _send_http(
+        self,
+        method: str,
+        path: str,
+        query: Fields | None,
+        body: Fields | bytes | None,
+        headers: Mapping[str, str] = MappingProxyType({}),
+        *,
+        timeout_s: float | None = None,
+        grace_s: float = 0.0,
+        fds: Sequence[int] = (),
+        expect_continue: bool = False,
+    ) -> _ApiResponse:
+        """Send a request, retrying on stale connections, and raise if the response is an error.
+
+        A mapping in `body` is sent as JSON. For `expect_continue`, see `Upload`. The response may
+        end `grace_s` after the deadline of the client.
+        """
+        if isinstance(body, Mapping):
+            body, headers = json.dumps(body).encode(), {"Content-Type": JSON_TYPE}
+        limit_s = timeout_s + RESPONSE_GRACE_S if timeout_s else None
+        target = _build_request_target(path, query)
+        self.deadline.check(_SEND_ACTION)
+        while True:
+            deadline = ResponseDeadline(self.deadline, limit_s, grace_s)
+            connection = self._pool.acquire() or self._open_connection()
+            self._active.append(connection)
+            self.uses_system_node = connection.uses_system_node
+            try:
+                if self.is_aborted:
+                    raise NodeUnreachable("the request was cancelled")
+                with _map_connection_errors():
+                    http_response = connection.send_request(
+                        method,
+                        target,
+                        body,
+                        headers,
+                        deadline,
+                        fds=fds,
+                        expect_continue=expect_continue,
+                    )
+            except StaleConnection:  # The node evicted this connection, or has no room for it.
+                self._release_connection(connection, reusable=False)
+            except BaseException:
+                self._release_connection(connection, reusable=False)
+                raise
+            else:
+                response = _ApiResponse(connection, http_response, self._release_connection)
+                if http_response.status < 400:
+                    return response
+                with closing(response):
+                    _parse_line(response.read()).get_result()
+                raise NodeUnreachable(
+                    f"unexpected HTTP status from the node: {http_response.status}"
+                )
+            self.back_off("get a turn in the node's queue" if deadline.was_queued else _SEND_ACTION)
+
+    def _release_connection(self, connection: HttpConnection, reusable: bool) -> None:
+        if connection in self._active:
+            self._active.remove(connection)
+        if reusable and not self.is_aborted:
+            self._pool.release(connection)
+        else:
+            connection.close()
+
+    def _open_connection(self) -> HttpConnection:
+        try:
+            return HttpConnection(self.home, min(self.deadline.remaining_s, CONNECT_TIMEOUT_S))
+        except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError) as error:
+            self.home.check_not_used_by_other_host()
+            raise explain_missing_node(self.home) from error
+        except PermissionError as error:
+            raise NotPermitted(
+                f"cannot reach the node in {self.home.path}: {error.strerror}",
+                "use `home` to choose a directory that you own",
+            ) from error
+        except OSError as error:
+            raise_if_callers(error)
+            self.deadline.check(_SEND_ACTION)
+            raise NodeUnreachable(
+                f"cannot connect to the node in {self.home.path}: {error.strerror or error}"
+            ) from error
+
+
+@contextmanager
+def _map_connection_errors() -> Iterator[None]:
+    """Translate socket and HTTP errors into `ConnectionLost`."""
+    try:
+        yield
+    except (OSError, MalformedResponse) as error:
+        raise _convert_connection_error(error) from error
+
+
+def _convert_connection_error(error: OSError | MalformedResponse) -> ConnectionLost:
+    if isinstance(error, OSError):
+        raise_if_callers(error)
+    return ConnectionLost("lost the connection to the node", "run 'gossipcache node logs'")
+
+
+class _Failure(msgspec.Struct):
+    code: str
+    message: str
+    hint: str = ""
+
+
+class _Line(msgspec.Struct):
+    """One line of a streamed response, or the body of an error response."""
+
+    progress: Progress | None = None
+    result: JsonObject | None = None
+    error: _Failure | None = None
+    entry: int | None = None
+    """In the response to a batch, the index of the request."""
+    range: int = 0
+    """The index of the entry's range."""
+    bytes: int | None = None
+    """The length of the content that follows the line."""
+    more: bool = False
+    """Whether more of that entry's content follows."""
+    total: int = 0
+    waits_for: str | None = None
+
+    def get_result(self) -> JsonObject:
+        """Return the result, or raise the error that the line reports."""
+        if self.error is not None:
+            raise from_code(self.error.code, self.error.message, self.error.hint)
+        if self.result is None:
+            raise NodeUnreachable("invalid response on the control socket: missing result")
+        return self.result
+
+
+_LINE_DECODER = msgspec.json.Decoder(_Line)
+
+
+class _ApiResponse:
+    """A response from the control API.
+
+    Closing the response calls `release` once, passing the connection and a reusability flag.
+    """
+
+    def __init__(
+        self,
+        connection: HttpConnection,
+        response: HttpResponse,
+        release: Callable[[HttpConnection, bool], None],
+    ) -> None:
+        self.connection = connection
+        self._response = response
+        self._release = release
+        self._is_open = True
+
+    def take_fds(self) -> list[int]:
+        """Return the descriptors sent with the response. The caller must close them."""
+        fds = self.connection.received_fds.copy()
+        self.connection.received_fds.clear()
+        return fds
+
+    def read_next_head(self) -> None:
+        """Advance from an interim response to the final one."""
+        with _map_connection_errors():
+            self._response = self.connection.read_response()
+
+    def read(self, count: int | None = None) -> bytes:
+        try:  # A batch calls this for each file, so `_map_connection_errors` would be too slow.
+            return self._response.read(count)
+        except (OSError, MalformedResponse) as error:
+            raise _convert_connection_error(error) from error
+
+    def iter_bytes(self, count: int) -> Iterator[bytes]:
+        """Yield the next `count` bytes in chunks."""
+        while count:
+            part = self.read(min(count, COPY_BUFFER_BYTES))
+            if not part:
+                raise NodeUnreachable("the node closed the connection mid-response")
+            count -= len(part)
+            yield part
+
+    def read_line(self) -> _Line:
+        try:
+            text = self._response.read_line()
+        except (OSError, MalformedResponse) as error:
+            raise _convert_connection_error(error) from error
+        if not text.endswith(b"\n"):
+            raise ConnectionLost(
+                "the node stopped while handling the request",
+                "run 'gossipcache node start' and try again",
+            )
+        return _parse_line(text)
+
+    def read_interim_result(self, on_progress: ProgressCallback | None) -> JsonObject:
+        """Pass progress lines to `on_progress`, and return the result that follows them."""
+        line = self.read_line()
+        while line.progress is not None:
+            if on_progress is not None:
+                on_progress(line.progress)
+            line = self.read_line()
+        return line.get_result()
+
+    def read_result(self, on_progress: ProgressCallback | None) -> JsonObject:
+        """Call `read_interim_result`, and finish the response."""
+        result = self.read_interim_result(on_progress)
+        self.finish()
+        return result
+
+    def finish(self) -> None:
+        """Consume the end of the response, so that the connection can be reused."""
+        # We already have the result.
+        with suppress(ConnectionLost, TimedOut), _map_connection_errors():
+            self._response.finish()
+
+    def close(self) -> None:
+        if self._is_open:
+            self._is_open = False
+            self._release(self.connection, self._response.is_complete and self.connection.reusable)
+
+
+class Upload:
+    """A request whose body is still being sent. Closing it before `finish` cancels the operation.
+
+    `response` has status 100, so the node is reading and no part is lost to a stale connection.
+    """
+
+    def __init__(self, response: _ApiResponse) -> None:
+        self._response = response
+
+    def send(self, part: Part) -> None:
+        """Send part of the body, or raise the error that made the node stop reading."""
+        if not self._response.connection.send_chunk(part):
+            self._read_result(None)
+            raise NodeUnreachable("the node closed the connection mid-request")
+
+    def finish(self, on_progress: ProgressCallback | None = None) -> ImportResult:
+        """Complete the body, and return the result of the operation."""
+        self._response.connection.send_last_chunk()
+        return self._read_result(on_progress)
+
+    def close(self) -> None:
+        self._response.close()
+
+    def _read_result(self, on_progress: ProgressCallback | None) -> ImportResult:
+        self._response.read_next_head()
+        return _decode_result(ImportRequest, self._response.read_result(on_progress))
+
+
+class ContentStream:
+    """An iterator over the verified content of a task.
+
+    To release the connection, either exhaust the iterator or use it as a context manager.
+    """
+
+    def __init__(self, response: _ApiResponse, on_progress: ProgressCallback | None) -> None:
+        self._response = response
+        self._on_progress = on_progress
+        self._done_bytes = 0
+        self._frame = self._next_frame()
+        if self._frame.bytes is None:
+            self._frame.get_result()  # Raise an early error here, so that callers can fall back.
+        self._parts = self._iter_chunks()
+
+    def __enter__(self) -> ContentStream:
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        self.close()
+
+    def __iter__(self) -> Iterator[bytes]:
+        return self._parts
+
+    def close(self) -> None:
+        self._response.close()
+
+    def finish(self) -> ContentResult:
+        """Discard the remaining content, and return the final result or raise the node's error."""
+        for _ in self._parts:
+            pass
+        return _decode_result(ContentRequest, self._frame.get_result())
+
+    def _next_frame(self) -> _Line:
+        line = self._response.read_line()
+        while line.waits_for is not None:
+            self._report_progress(0, line.waits_for)
+            line = self._response.read_line()
+        return line
+
+    def _report_progress(self, total_bytes: int, waits_for: str = "") -> None:
+        if self._on_progress is not None:
+            self._on_progress(Progress("export", self._done_bytes, total_bytes, {}, waits_for))
+
+    def _iter_chunks(self) -> Iterator[bytes]:
+        with closing(self._response):
+            while self._frame.bytes is not None:
+                for part in self._response.iter_bytes(self._frame.bytes):
+                    self._done_bytes += len(part)
+                    yield part
+                self._report_progress(self._frame.total)
+                self._frame = self._next_frame()
+            self._frame.get_result()
+            self._response.finish()
+
+
+def _build_request_target(path: str, query: Fields | None) -> str:
+    parameters = {
+        name: str(value).lower() if isinstance(value, bool) else value
+        for name, value in (query or {}).items()
+        if value is not None
+    }
+    try:
+        return f"{path}?{urlencode(parameters)}" if parameters else path
+    except UnicodeEncodeError as error:
+        raise UsageError(f"invalid Unicode text: {error.object!a}") from error
+
+
+def _parse_json_object(text: bytes) -> JsonObject:
+    try:
+        value = json.loads(text)  # Unlike msgspec, this accepts paths that are not valid UTF-8.
+    except ValueError as error:
+        raise NodeUnreachable("invalid response on the control socket: not JSON") from error
+    if not isinstance(value, dict):
+        raise NodeUnreachable("invalid response on the control socket: not a JSON object")
+    return value
+
+
+def _parse_line(text: bytes) -> _Line:
+    try:
+        return _LINE_DECODER.decode(text)
+    except (msgspec.DecodeError, UnicodeError):
+        pass  # The slower way accepts more, and explains the rest.
+    try:
+        return msgspec.convert(_parse_json_object(text), _Line)
+    except msgspec.ValidationError as error:
+        raise make_other_build_error(error) from error
+
+
+def _decode_result(request_type: type[Request[R]], response: Fields) -> R:
+    try:
+        return request_type.decode_result(response)
+    except msgspec.ValidationError as error:
+        raise make_other_build_error(error) from error
+
+
+def _explain_refusal(error: GossipcacheError) -> GossipcacheError:
+    """Name the cause if the node does not know a `Request`, as one of our build would."""
+    if error.message.startswith(_UNKNOWN_REQUEST_MESSAGES):
+        return make_other_build_error(error.message)
+    return error
+
+
+def make_other_build_error(symptom: object) -> UnsupportedVersion:
+    return UnsupportedVersion(
+        f"cannot use the node: it runs another build of gossipcache ({symptom})",
+        "run 'gossipcache node restart'",
+    )
