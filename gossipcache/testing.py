@@ -19,6 +19,7 @@ from gossipcache.client.autostart import build_python_path, freeze_gc_after_impo
 from gossipcache.client.library.cache import Cache
 from gossipcache.errors import GossipcacheError, NodeUnreachable
 from gossipcache.home.directory import Home
+from gossipcache.home.node_lock import read_running_node
 from gossipcache.model.results import NodeStatus
 from gossipcache.requests import MembersRequest, RingRequest, StatusRequest
 from gossipcache.system.fork_safety import close_in_forked_children, fork_lock
@@ -95,7 +96,7 @@ class LocalNode(Cache):
         process = self._process
         deadline = time.monotonic() + START_TIMEOUT_S
         while True:
-            running = self._home.read_running_node()  # Written once startup is complete.
+            running = read_running_node(self._home)  # Written once startup is complete.
             if running is not None and process is not None and running.pid == process.pid:
                 with suppress(NodeUnreachable):
                     return self.client.send(StatusRequest(), timeout_s=START_TIMEOUT_S)

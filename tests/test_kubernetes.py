@@ -25,6 +25,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from bench.netns import Machine, Network, create_network, get_namespaces_unavailable_reason
 from gossipcache.home.directory import Home
+from gossipcache.home.node_lock import read_running_node
 from tests.e2e.cluster import random_file, wait_until
 from tests.kubelet import Pod
 
@@ -383,7 +384,7 @@ def test_node_applies_all_values(
         create_secret("generic", name, *(f"--from-literal={item}" for item in items))
     namespace.helm("install", **VALUES["all values"])
     (pod,) = controller.create_pods(controller.machines[0])
-    running = Home(pod.get_host_path("/var/lib/gossipcache")).read_running_node()
+    running = read_running_node(Home(pod.get_host_path("/var/lib/gossipcache")))
     assert running is not None
     expected = {
         "gateway.hub_origin": "https://huggingface.co",

@@ -20,6 +20,7 @@ from gossipcache import send
 from gossipcache.daemon.embedded import open_node
 from gossipcache.errors import GossipcacheError, InternalError, NotPermitted
 from gossipcache.home.directory import NOBODY_UID, Home
+from gossipcache.home.node_lock import is_locked
 from gossipcache.home.private_files import write_private_file
 from gossipcache.system.bug_report import convert_exception
 from tests.embedded import EmbeddedDaemon
@@ -150,7 +151,7 @@ def test_node_suggests_moving_a_home_without_locks_or_sockets(
     assert caught.value.code == code
     assert str(tmp_path / "home") in caught.value.message
     assert "symlink" in caught.value.hint
-    assert not Home(tmp_path / "home").is_locked()
+    assert not is_locked(Home(tmp_path / "home"))
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can be squashed")

@@ -24,6 +24,7 @@ from gossipcache.errors import (
     UsageError,
 )
 from gossipcache.home.directory import Home
+from gossipcache.home.identity import is_member
 from gossipcache.home.system_node import has_system_node
 from gossipcache.model.ids import parse_address
 from gossipcache.model.results import BootMethod, ErrorReport, MemberInfo
@@ -93,7 +94,7 @@ HostAction = Callable[[MemberStatus, HostConnection, Membership], Awaitable[None
 def has_cluster(home: Home) -> bool:
     """Return whether this machine is a member, or uses the system-wide node."""
     home.check_available()
-    return home.is_member() or has_system_node(home)
+    return is_member(home) or has_system_node(home)
 
 
 def check_has_cluster(home: Home) -> None:

@@ -50,7 +50,10 @@ from gossipcache.errors import (
     from_code,
 )
 from gossipcache.home.directory import Home
+from gossipcache.home.identity import ensure_node_key_seed, read_credentials, write_credentials
+from gossipcache.home.node_lock import check_not_used_by_other_host
 from gossipcache.home.private_files import read_secret_file
+from gossipcache.home.saved_addresses import write_invite_hosts, write_seed_addresses
 from gossipcache.model.ids import DNS_PREFIX, Address, NodeId, parse_address
 from gossipcache.protocol.codec import Message, decode, encode
 from gossipcache.protocol.messages.enrollment import (
@@ -94,7 +97,7 @@ def request_admission(home: Home, invite: InviteToken) -> tuple[Credentials, lis
         NodeUnreachable: If none of the invite's addresses responds.
         TimedOut: If a scheduler is still busy, or still lacks a quorum, after that minute.
     """
-    identity = Identity(home.ensure_node_key_seed())
+    identity = Identity(ensure_node_key_seed(home))
     deadline = time.monotonic() + BUSY_RETRY_TIMEOUT_S
     while True:
         failures: dict[Address, OSError | GossipcacheError] = {}
@@ -108,7 +111,7 @@ def request_admission(home: Home, invite: InviteToken) -> tuple[Credentials, lis
             except (OSError, ProtocolError, ClusterMismatch, Busy, NodeUnreachable) as error:
                 failures[address] = error  # Only a verified scheduler's rejection is final.
             else:
-                home.write_invite_hosts(credentials.cluster_id, invite.addresses)
+                write_invite_hosts(home, credentials.cluster_id, invite.addresses)
                 return credentials, list(members or map(str, invite.addresses))
         is_busy = any(isinstance(error, Busy) for error in failures.values())
         if not is_busy or time.monotonic() > deadline:
@@ -150,7 +153,7 @@ def join_before_start(home: Home, invite: InviteToken) -> list[str]:
     used, we try it anyway, because the signing key may have been rotated while the node was
     offline.
     """
-    home.check_not_used_by_other_host()
+    check_not_used_by_other_host(home)
     current = read_credentials_for_invite(home, invite)
     if current is not None and current.code == _fingerprint_invite(invite):
         return []
@@ -161,11 +164,11 @@ def join_before_start(home: Home, invite: InviteToken) -> list[str]:
             raise
         return []
     if current is not None:
-        node = Identity(home.ensure_node_key_seed()).node_id
+        node = Identity(ensure_node_key_seed(home)).node_id
         if can_keep_credentials(credentials, current, node):
             credentials = current._replace(code=credentials.code)
-    home.write_credentials(credentials)
-    home.write_seed_addresses(seeds)
+    write_credentials(home, credentials)
+    write_seed_addresses(home, seeds)
     return seeds
 
 
@@ -192,7 +195,7 @@ def join_with_secret(home: Home, secret_path: Path, seeds: Iterable[Address]) ->
     )
     home.prepare()
     signing_key = Identity(signing_seed)
-    own = create_cluster(root_seed, signing_seed, Identity(home.ensure_node_key_seed()))
+    own = create_cluster(root_seed, signing_seed, Identity(ensure_node_key_seed(home)))
     claims = InviteClaims(FOUNDER_INVITE_ID, InviteRole.AUTO)
     invite = InviteToken(
         hash_root_certificate(own.root),
@@ -203,7 +206,7 @@ def join_with_secret(home: Home, secret_path: Path, seeds: Iterable[Address]) ->
     try:
         join_before_start(home, invite)
     except (NodeUnreachable, TimedOut):
-        home.write_credentials(own._replace(code=_fingerprint_invite(invite), is_volunteer=True))
+        write_credentials(home, own._replace(code=_fingerprint_invite(invite), is_volunteer=True))
 
 
 def _fingerprint_invite(invite: InviteToken) -> bytes:
@@ -216,7 +219,7 @@ def read_credentials_for_invite(home: Home, invite: InviteToken) -> Credentials 
     Raises `Conflict` if they belong to a different cluster than the invite.
     """
     home.prepare()
-    current = home.read_credentials()
+    current = read_credentials(home)
     if current is not None and not invite.root_hash.startswith(current.cluster_id):
         raise Conflict(
             f"cannot join: the node in {home.path} belongs to another cluster",

@@ -17,6 +17,7 @@ from gossipcache.admin.local_home import LocalHome
 from gossipcache.errors import NotPermitted
 from gossipcache.home.default_home import find_per_host_home
 from gossipcache.home.host import get_host_name
+from gossipcache.home.identity import is_member
 from gossipcache.home.private_files import make_private_directories
 from gossipcache.system.paths import is_dir, is_present
 
@@ -35,7 +36,7 @@ def prepare_cache_dir(local: LocalHome, cache_dir: str | None) -> Path | None:
     home = local.home
     directory = Path.home() / os.path.expanduser(cache_dir)
     is_chosen = not home.is_default or home.path.is_symlink()
-    if is_chosen or home.is_member() or is_present(home.path / "store"):
+    if is_chosen or is_member(home) or is_present(home.path / "store"):
         current = home.path.resolve()
         if not current.is_relative_to(directory.resolve()):
             local.warn(
@@ -77,7 +78,7 @@ def create_linked_home(local: LocalHome, target: Path | None) -> Iterator[None]:
     try:
         yield
     finally:
-        if not has_settings and not local.home.is_member():
+        if not has_settings and not is_member(local.home):
             local.home.path.unlink()
             shutil.rmtree(target)
 

@@ -32,6 +32,7 @@ from gossipcache.errors import (
     normalize_error,
 )
 from gossipcache.home.directory import Home
+from gossipcache.home.identity import ensure_node_key_seed, read_credentials
 from gossipcache.home.settings import check_network_settings
 from gossipcache.model.hints import format_command
 from gossipcache.model.ids import format_task_name, list_parent_names, parse_address
@@ -189,13 +190,13 @@ def _check_home(home: Home) -> str:
 
 
 def _check_settings(home: Home) -> str:
-    cluster = home.read_credentials()
+    cluster = read_credentials(home)
     check_network_settings(read_settings(home, {}), in_cluster=cluster is not None)
     return f"cluster {cluster.cluster_id.hex()}" if cluster else "no cluster"
 
 
 def _check_node_key(home: Home) -> str:
-    home.ensure_node_key_seed()
+    ensure_node_key_seed(home)
     return f"{home.key_path}, mode 0600"
 
 

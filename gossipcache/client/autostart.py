@@ -32,9 +32,20 @@ from gossipcache.errors import (
     explain_process_limits,
     from_code,
 )
+from gossipcache.home.autostart_block import find_autostart_obstacle
+from gossipcache.home.command_locks import lock_startup
 from gossipcache.home.config_file import read_config_text
-from gossipcache.home.directory import Home, RunMode, SettingValues, parse_ready_line
+from gossipcache.home.directory import Home, SettingValues
 from gossipcache.home.host import find_python
+from gossipcache.home.identity import is_member
+from gossipcache.home.node_lock import (
+    RunMode,
+    check_node_can_be_stopped,
+    check_not_used_by_other_host,
+    find_running_node,
+    is_locked,
+    parse_ready_line,
+)
 from gossipcache.home.private_files import open_private_file
 from gossipcache.home.system_node import (
     can_use_system_socket,
@@ -101,7 +112,7 @@ def fetch_running_settings(home: Home) -> dict[str, Any]:
 
     The result is empty if no node is running.
     """
-    running = home.find_running_node()
+    running = find_running_node(home)
     if running is None:
         return {}
     try:
@@ -203,8 +214,8 @@ def find_matching_node(home: Home, settings: Settings) -> str | None:
     Returns None if no node is running, or if one that was started automatically must be replaced.
     Raises `HomeInUse` if the flags of any other node differ.
     """
-    home.check_node_can_be_stopped()
-    running = home.find_running_node()
+    check_node_can_be_stopped(home)
+    running = find_running_node(home)
     if running is None:
         return None
     current = fetch_running_settings(home)
@@ -244,10 +255,10 @@ def ensure_node_listening(
     if not start or not can_autostart(home):
         raise explain_missing_node(home)
     home.prepare()
-    with home.lock_startup(client.deadline.remaining_s):
+    with lock_startup(home, client.deadline.remaining_s):
         if client.is_node_listening():
             return client
-        if home.is_member() or read_settings(home, {}).has_listeners:
+        if is_member(home) or read_settings(home, {}).has_listeners:
             announce(f"starting the node in {home.path}")
         else:
             announce(f"starting a node for this user only in {home.path} (no network port)")
@@ -257,7 +268,7 @@ def ensure_node_listening(
 
 def can_autostart(home: Home) -> bool:
     """Return whether the node in `home` may be started without the user asking for it."""
-    if has_system_node(home) or home.find_autostart_obstacle():
+    if has_system_node(home) or find_autostart_obstacle(home):
         return False
     # A listen address in the environment indicates a container that will start its own node.
     return read_settings(home, {}).origin("listen") != "environment"
@@ -270,13 +281,13 @@ def wait_for_starting_node(client: ControlClient) -> bool:
     """
     started = time.monotonic()
     while True:
-        limit_s = START_TIMEOUT_S if client.home.is_locked() else SYSTEM_NODE_RESTART_TIMEOUT_S
-        is_expected = client.home.is_locked() or can_use_system_socket(client.home)
+        limit_s = START_TIMEOUT_S if is_locked(client.home) else SYSTEM_NODE_RESTART_TIMEOUT_S
+        is_expected = is_locked(client.home) or can_use_system_socket(client.home)
         if not is_expected or time.monotonic() > started + limit_s:
             return False
         if client.is_node_listening():
             return True
-        client.home.check_not_used_by_other_host()
+        check_not_used_by_other_host(client.home)
         client.back_off("wait for the node to start")
 
 

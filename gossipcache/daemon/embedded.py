@@ -26,8 +26,19 @@ from gossipcache.client.library.arguments import AnyPath
 from gossipcache.daemon.listeners import ControlServer
 from gossipcache.dht.records.wal import format_journal_name
 from gossipcache.errors import GossipcacheError, NotPermitted, UsageError, from_os_error
+from gossipcache.home.autostart_block import block_autostart
 from gossipcache.home.default_home import resolve_home
-from gossipcache.home.directory import Home, RunningNode
+from gossipcache.home.directory import Home
+from gossipcache.home.identity import ensure_node_key_seed, read_credentials
+from gossipcache.home.node_lock import RunningNode, lock_node, write_running_node
+from gossipcache.home.saved_addresses import (
+    forget_members,
+    read_invite_hosts,
+    read_port,
+    read_seed_addresses,
+    write_invite_hosts,
+    write_port,
+)
 from gossipcache.home.settings import Settings, check_network_settings
 from gossipcache.model.config import NodeConfig
 from gossipcache.model.ids import Address, parse_address
@@ -57,7 +68,7 @@ def prepare_home(home: Home, settings: Settings) -> Credentials | None:
     """Create or validate the home directory, check the settings, and return any credentials."""
     home.prepare()
     home.warn_if_store_is_remote()
-    credentials = home.read_credentials()
+    credentials = read_credentials(home)
     check_network_settings(settings, in_cluster=credentials is not None)
     return credentials
 
@@ -71,7 +82,7 @@ async def running_node(
     The caller must hold the home directory's lock. With `networked=False` the node opens no port. A
     port assigned by the OS is saved and reused at the next start.
     """
-    credentials, identity = prepare_home(home, settings), Identity(home.ensure_node_key_seed())
+    credentials, identity = prepare_home(home, settings), Identity(ensure_node_key_seed(home))
     if credentials is not None:
         admission = decode_unverified_admission(credentials.admission)
         if admission is None or admission.node_id != identity.node_id:
@@ -99,7 +110,7 @@ async def running_node(
             raise _translate_start_error(config.listen, error) from error
         if node.port and not settings["listen"].port:
             try:
-                home.write_port(node.port)
+                write_port(home, node.port)
             except OSError as error:
                 _log.warning("cannot save the port for the next start: %s", error)
         nursery.start_soon(_measure_event_loop_lag, node)
@@ -118,7 +129,7 @@ async def _apply_saved_addresses(
 ) -> NodeConfig:
     """Add the port and the seeds that `home` remembers, after applying `forget_members`."""
     if settings["forget_members"]:
-        home.forget_members()
+        forget_members(home)
         # The ring would keep waiting for them. Our own files are replayed into a new one.
         (home.path / format_journal_name(LOOPBACK_CLUSTER.cluster_id)).unlink(missing_ok=True)
     if config.listen is None:
@@ -127,9 +138,9 @@ async def _apply_saved_addresses(
         config = replace(config, listen=await _reuse_previous_port(home, config.listen))
     if credentials is not None:
         if settings["forget_members"]:
-            home.write_invite_hosts(credentials.cluster_id, ())
-        seeds = config.join or map(parse_address, home.read_seed_addresses())
-        hosts = map(parse_address, home.read_invite_hosts(credentials.cluster_id))
+            write_invite_hosts(home, credentials.cluster_id, ())
+        seeds = config.join or map(parse_address, read_seed_addresses(home))
+        hosts = map(parse_address, read_invite_hosts(home, credentials.cluster_id))
         config = replace(config, join=tuple(dict.fromkeys((*seeds, *hosts))))
     return config
 
@@ -161,7 +172,7 @@ async def _reuse_previous_port(home: Home, listen: Address) -> Address:
     """Replace port 0 in `listen` with the previous run's port, if it is still available."""
     if listen.port:
         return listen
-    port = home.read_port()
+    port = read_port(home)
     if not port:
         return listen
     if await _is_address_in_use(replace(listen, port=port)):
@@ -235,14 +246,17 @@ async def open_node(
     resolved = read_settings(node_home, flags)
     node_home.prepare()
     try:
-        with node_home.lock_node():
+        with lock_node(node_home):
             with suppress(OSError):  # The disk may be full.
-                node_home.write_running_node(
-                    RunningNode(os.getpid(), "embedded", "", resolved.to_json(), compute_build_id())
+                write_running_node(
+                    node_home,
+                    RunningNode(
+                        os.getpid(), "embedded", "", resolved.to_json(), compute_build_id()
+                    ),
                 )
             networked = resolved.has_cluster_address
             if networked:
-                node_home.block_autostart("another program last ran it")
+                block_autostart(node_home, "another program last ran it")
             async with (
                 running_node(node_home, resolved, networked=networked) as node,
                 trio.open_nursery() as nursery,

@@ -37,7 +37,22 @@ from gossipcache.daemon.log import (
     quote_logfmt,
 )
 from gossipcache.errors import GossipcacheError, HomeInUse, make_thread_limit_error
-from gossipcache.home.directory import Home, RunMode, RunningNode, SettingValues
+from gossipcache.home.autostart_block import (
+    allow_autostart,
+    block_autostart,
+    find_autostart_obstacle,
+)
+from gossipcache.home.directory import Home, SettingValues
+from gossipcache.home.node_lock import (
+    RunMode,
+    RunningNode,
+    check_not_used_by_other_host,
+    find_running_node,
+    is_locked,
+    lock_node,
+    wait_until_unlocked,
+    write_running_node,
+)
 from gossipcache.home.settings import Settings
 from gossipcache.node.node import Node
 from gossipcache.requests import StopRequest
@@ -135,12 +150,12 @@ def run_daemon(home: Home, settings: Settings, mode: RunMode, on_ready: ReadyCal
     prepare_home(home, settings)
     if mode != "auto":
         stop_autostarted_node(home)
-    with home.lock_node():
+    with lock_node(home):
         if mode == "foreground":
             # Its flags are not saved, and a service manager may be about to start it again.
-            home.block_autostart("'node run' last started it")
+            block_autostart(home, "'node run' last started it")
         else:
-            home.allow_autostart()
+            allow_autostart(home)
         try:
             trio.run(partial(_serve_until_stopped, home, settings, mode, on_ready, limits))
         except BaseExceptionGroup as group:
@@ -149,14 +164,14 @@ def run_daemon(home: Home, settings: Settings, mode: RunMode, on_ready: ReadyCal
 
 def stop_autostarted_node(home: Home) -> None:
     """Stop the auto-started node in `home`, if there is one, and wait for it to exit."""
-    home.check_not_used_by_other_host()
-    running = home.find_running_node()
+    check_not_used_by_other_host(home)
+    running = find_running_node(home)
     if running is None or running.mode != "auto":
         return
     _log.info("taking over from an auto-started node", extra={"fields": {"pid": running.pid}})
     with suppress(GossipcacheError):
         ControlClient(Home(home.path)).send(StopRequest(), timeout_s=TAKEOVER_TIMEOUT_S)
-    if not home.wait_until_unlocked(TAKEOVER_TIMEOUT_S):
+    if not wait_until_unlocked(home, TAKEOVER_TIMEOUT_S):
         raise HomeInUse(
             f"cannot start in {home.path}: the auto-started node (pid {running.pid}) did not stop"
         )
@@ -214,7 +229,7 @@ async def _serve_until_stopped(
             protect_copy(f"node-{crc32(bytes(home.path)):08x}")
             running = RunningNode(os.getpid(), mode, ready, settings.to_json(), compute_build_id())
             try:
-                home.write_running_node(running)
+                write_running_node(home, running)
             except OSError:  # The disk may be full, so keep retrying.
                 write = partial(_write_running_node, home, running)
                 nursery.start_soon(supervise, node.metrics, "writing node.json", write)
@@ -245,7 +260,7 @@ async def _report_ready(node: Node, ready: str, on_ready: ReadyCallback) -> None
 
 
 async def _write_running_node(home: Home, running: RunningNode) -> None:
-    home.write_running_node(running)
+    write_running_node(home, running)
 
 
 async def _enforce_shutdown_deadline(
@@ -326,7 +341,7 @@ def _run_service(home: Home) -> int:
         if not home.key_path.exists():  # Its disk may be mounted later.
             print(f"cannot start the node: {home.path} is missing or empty", file=sys.stderr)
             return 1
-        obstacle = "another one is running" if home.is_locked() else home.find_autostart_obstacle()
+        obstacle = "another one is running" if is_locked(home) else find_autostart_obstacle(home)
         if obstacle:
             print(f"not starting the node, because {obstacle}", file=sys.stderr)
             return NO_RESTART_STATUS

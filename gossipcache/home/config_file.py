@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from gossipcache.errors import NotPermitted, UsageError
+from gossipcache.home.command_locks import lock_config
 from gossipcache.home.directory import Home
 from gossipcache.home.private_files import write_private_file
 from gossipcache.home.settings import load_settings, parse_config, to_toml_value
@@ -41,7 +42,7 @@ def update_config(
     """
     name = str(home.config_path)
     values = {key: to_toml_value(key, value) for key, value in changes.items() if value is not None}
-    with home.lock_config():
+    with lock_config(home):
         old_text = read_config_text(home)
         old = parse_config(old_text, name)
         new = {key: value for key, value in old.items() if key not in changes} | values

@@ -10,6 +10,7 @@ from pathlib import Path
 from gossipcache.errors import from_os_error
 from gossipcache.home.directory import Home, find_existing_ancestor, get_per_host_home_name
 from gossipcache.home.host import is_on_network_file_system
+from gossipcache.home.node_lock import find_host_holding_lock, has_run_on_this_host
 from gossipcache.home.private_files import get_user_temp_path, require_owned_by_user
 from gossipcache.system.paths import is_present
 
@@ -45,13 +46,13 @@ def _choose_default_home() -> Home:
         # It may be a symlink to a disk that is not mounted.
         if is_present(per_host.path, follow_symlinks=False):
             return per_host
-        if default.has_run_on_this_host():
+        if has_run_on_this_host(default):
             return default
     except PermissionError:  # Only a command that needs the home has to fail.
         return default
     is_shared = (
         is_on_network_file_system(default.path)
-        or default.find_host_holding_lock() is not None
+        or find_host_holding_lock(default) is not None
         or default.list_per_host_homes()
     )
     return per_host if is_shared else default

@@ -8,6 +8,7 @@ from contextlib import suppress
 
 from gossipcache.errors import Conflict
 from gossipcache.home.directory import Home
+from gossipcache.home.identity import is_member
 
 LOGIN_TIMEOUT_S = 15.0
 # Files such as `.bashrc` return early unless the shell is interactive, so we search their text.
@@ -43,7 +44,7 @@ def check_no_hidden_node(home: Home) -> None:
         Conflict: The user's own commands work on another home.
     """
     home.check_available()
-    if not home.is_default or home.is_member() or home.path.is_symlink():
+    if not home.is_default or is_member(home) or home.path.is_symlink():
         return
     if is_true_at_login(_SETS_HOME):
         raise Conflict(

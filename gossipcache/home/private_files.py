@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import errno
+import json
 import os
 import shlex
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 from gossipcache.errors import (
     IntegrityError,
     NotPermitted,
 )
-from gossipcache.system.paths import is_dir, make_os_error
+from gossipcache.system.paths import is_dir, make_os_error, read_if_present
 
 KEY_SEED_BYTES = 32
 OWN_HOME_HINT = "use `home` to choose a directory that you own, or run the command as its owner"
@@ -170,3 +172,16 @@ def read_key_seed(path: Path, hint: str) -> bytes:
         if len(seed) == KEY_SEED_BYTES:
             return seed
     raise IntegrityError(f"invalid key file: {path}", hint)
+
+
+def read_json_object(path: Path) -> dict[str, Any]:
+    """Return the JSON object in a file, or an empty one if the file is missing or corrupt."""
+    try:
+        fields = json.loads(read_if_present(path))
+    except ValueError:
+        return {}
+    return fields if isinstance(fields, dict) else {}
+
+
+def write_json_object(path: Path, fields: dict[str, Any]) -> None:
+    write_private_file(path, json.dumps(fields).encode())

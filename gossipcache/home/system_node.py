@@ -31,7 +31,9 @@ def check_system_node_not_hidden(home: Home, action: str) -> None:
 
     A member is exempt, because its user has chosen to run it.
     """
-    if has_system_node(home) and not home.is_member():
+    from gossipcache.home.identity import is_member  # Most commands do not need it.
+
+    if has_system_node(home) and not is_member(home):
         raise NotPermitted(
             f"cannot {action}: this machine has a system-wide node, which a private one would hide",
             f"ask its administrator, or {_OWN_NODE_HINT}",
@@ -40,9 +42,11 @@ def check_system_node_not_hidden(home: Home, action: str) -> None:
 
 def explain_missing_node(home: Home) -> NodeUnreachable:
     """Return the error for a command that finds no node, with the cause if we know it."""
+    from gossipcache.home.autostart_block import find_autostart_obstacle
+
     if not has_system_node(home):
         message = f"no node is running in {home.path}"
-        obstacle = home.find_autostart_obstacle()
+        obstacle = find_autostart_obstacle(home)
         if obstacle:
             message += f", and it does not start by itself because {obstacle}"
         return NodeUnreachable(message)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from gossipcache.errors import UsageError
+from gossipcache.home.command_locks import lock_config
 from gossipcache.home.directory import Home
 from gossipcache.home.private_files import write_private_file
 from gossipcache.ssh.launcher import SshOptions
@@ -33,7 +34,7 @@ def read_known_hosts(home: Home) -> dict[str, KnownHost]:
 def remember_host(home: Home, name: str, host: KnownHost) -> None:
     """Save a host under the name that ssh takes."""
     home.prepare()  # The user of a system-wide node may have no home yet.
-    with home.lock_config():
+    with lock_config(home):
         hosts = read_known_hosts(home) | {name: host}
         write_private_file(home.added_hosts_path, msgspec.json.encode(hosts))
 

@@ -29,6 +29,9 @@ from gossipcache.errors import (
 )
 from gossipcache.home.config_file import update_config
 from gossipcache.home.directory import Home
+from gossipcache.home.identity import ensure_node_key_seed, is_member, read_credentials
+from gossipcache.home.node_lock import find_running_node, is_locked
+from gossipcache.home.saved_addresses import forget_members
 from gossipcache.ssh.channel import EXIT_TIMEOUT_S
 from gossipcache.system.build import BUILDS_DIRECTORY
 from tests.admin.test_boot import CRONTAB_SCRIPT
@@ -102,15 +105,15 @@ def lab(hosts: FakeHosts) -> Iterator[Lab]:
     lab = Lab(hosts)
     yield lab
     for home in lab.homes.values():
-        if home.is_locked():
+        if is_locked(home):
             stop_node(home)
 
 
 def test_add_creates_cluster_of_two_and_is_idempotent(lab: Lab) -> None:
     assert lab.add("a") == ["joined"]
-    running = lab.homes["a"].find_running_node()
+    running = find_running_node(lab.homes["a"])
     assert lab.add("a", "here") == ["up to date", "up to date"]
-    assert lab.homes["a"].find_running_node() == running
+    assert find_running_node(lab.homes["a"]) == running
     for name in ("here", "a"):
         assert (lab.root / name / "crontab").read_text().count("@reboot") == 1
     stop_node(lab.homes["a"])
@@ -121,10 +124,10 @@ def test_add_creates_cluster_of_two_and_is_idempotent(lab: Lab) -> None:
 
 def test_add_fails_alone_when_host_is_unreachable_or_in_another_cluster(lab: Lab) -> None:
     lab.run("a", "cluster", "init")
-    credentials = lab.homes["a"].read_credentials()
+    credentials = read_credentials(lab.homes["a"])
     states = lab.add("a", "b", "missing", exit_code=PartialFailure.exit_code)
     assert states == ["conflict", "joined", "unreachable"]
-    assert lab.homes["a"].read_credentials() == credentials
+    assert read_credentials(lab.homes["a"]) == credentials
     assert not (lab.root / "a/crontab").exists()
 
 
@@ -138,7 +141,7 @@ def test_add_refuses_untrusted_member_when_it_reports_no_cluster(lab: Lab) -> No
     lab.homes["a"].key_path.unlink()
     for host in ("a", "ssh://a:22"):
         assert lab.add(host, exit_code=NotPermitted.exit_code) == [NotPermitted.code]
-    assert lab.homes["a"].read_credentials() is None
+    assert read_credentials(lab.homes["a"]) is None
 
     # This is what the hint says.
     invite = json.loads(lab.run("here", "--json", "cluster", "invite").stdout)
@@ -183,7 +186,7 @@ def test_status_says_how_to_forget_old_entry_of_reinstalled_host(lab: Lab) -> No
     stop_node(lab.homes["a"])
     lab.homes["a"].credentials_path.unlink()
     lab.homes["a"].key_path.unlink()
-    lab.homes["a"].forget_members()
+    forget_members(lab.homes["a"])
     assert lab.add("a") == ["joined"]
 
     (old_id,) = re.findall(r"cluster forget (\w+)", lab.run("here", "status").stderr)
@@ -201,7 +204,7 @@ def test_add_only_warns_when_host_cannot_start_at_boot(lab: Lab) -> None:
 
 
 def test_add_shows_every_warning_of_every_host_even_if_it_fails(lab: Lab) -> None:
-    lab.homes["a"].ensure_node_key_seed()
+    ensure_node_key_seed(lab.homes["a"])
     lab.homes["a"].key_path.chmod(0o644)  # The home warns about this through the log.
     (lab.root / "bin/crontab").write_text("#!/bin/sh\nexit 1")
     (lab.root / "b/.local").write_text("")  # No command can be written there.
@@ -254,7 +257,7 @@ def test_add_upgrades_members_and_keeps_their_files(lab: Lab) -> None:
     lab.change_build("errors.py", "# Changed.\n")
     assert lab.add("a", exit_code=None) == [UnsupportedVersion.code]
     assert lab.add("a", "b", "--upgrade") == ["upgraded", "upgraded"]
-    running = lab.homes["a"].find_running_node()
+    running = find_running_node(lab.homes["a"])
     assert running is not None
     assert running.build_id in (lab.root / "a/crontab").read_text()
     assert running.build_id in ours.read_text()
@@ -289,7 +292,7 @@ def test_upgrade_without_names_visits_added_members_and_then_this_machine(lab: L
     assert result.returncode == 0, result.stderr
     states = {row["host"]: row["state"] for row in json.loads(result.stdout)["hosts"]}
     assert states == {"a": "upgraded", "b": "skipped"}
-    assert not lab.homes["b"].is_member()
+    assert not is_member(lab.homes["b"])
     assert not (lab.root / "b" / BUILDS_DIRECTORY).exists()
     members = json.loads(lab.run("here", "--json", "members").stdout)["members"]
     (build,) = {member["build"] for member in members}
@@ -304,7 +307,7 @@ def test_upgrade_without_names_admits_nobody_and_names_those_that_differ(lab: La
 
     result = lab.run("here", "cluster", "add", "--upgrade")
 
-    assert lab.homes["a"].read_credentials() is None
+    assert read_credentials(lab.homes["a"]) is None
     assert "warning: a " in result.stderr
     assert lab.add("a", "b", "--upgrade") == ["skipped", "skipped"]
 
@@ -317,7 +320,7 @@ def test_upgrade_undoes_neither_a_drain_nor_a_disable(lab: Lab) -> None:
 
     assert lab.add("a", "b", "--upgrade") == ["skipped", "upgraded"]
 
-    assert not lab.homes["a"].is_locked()
+    assert not is_locked(lab.homes["a"])
     assert (lab.root / "b/crontab").read_text() == ""
 
 
@@ -334,7 +337,7 @@ def test_new_host_gets_mirrors_and_gateway_but_no_secrets(lab: Lab, has_secrets:
 
     (row,) = lab.add_and_report("a")
 
-    running = lab.homes["a"].find_running_node()
+    running = find_running_node(lab.homes["a"])
     assert running is not None
     expected = public if has_secrets else {**public, **others}
     assert {key: running.settings[key] for key in row["copied_settings"]} == expected
@@ -345,8 +348,8 @@ def test_add_stops_upgrading_when_new_build_does_not_start(lab: Lab) -> None:
     lab.change_build("daemon/process.py", "del compute_build_id\n")
     for _ in range(2):  # Trying again must not take down the next one.
         assert "conflict" in lab.add("--upgrade", exit_code=None)
-        assert sum(lab.homes[name].is_locked() for name in "ab") == 1
-    assert lab.homes["here"].is_locked()
+        assert sum(is_locked(lab.homes[name]) for name in "ab") == 1
+    assert is_locked(lab.homes["here"])
 
 
 def test_host_joins_without_gateway_when_its_port_is_taken(lab: Lab) -> None:
@@ -360,7 +363,7 @@ def test_host_joins_without_gateway_when_its_port_is_taken(lab: Lab) -> None:
 def test_add_creates_nothing_when_host_name_is_invalid(lab: Lab) -> None:
     assert lab.run("here", "cluster", "add", "a;b").returncode == UsageError.exit_code
     assert lab.run("here", "cluster", "add", "--upgrade").returncode == UsageError.exit_code
-    assert not lab.homes["here"].is_member()
+    assert not is_member(lab.homes["here"])
 
 
 def test_add_creates_nothing_when_no_host_could_join(lab: Lab) -> None:
@@ -371,5 +374,5 @@ def test_add_creates_nothing_when_no_host_could_join(lab: Lab) -> None:
         states = lab.add("a", "b", "missing", exit_code=None)
     assert states == ["unreachable", "conflict", "unreachable"]
     for name in ("here", "a"):
-        assert not lab.homes[name].is_member()
+        assert not is_member(lab.homes[name])
         assert not (lab.root / name / "crontab").exists()

@@ -18,6 +18,7 @@ from gossipcache.auth.invites import SIGNED_CLAIMS_BYTES, InviteToken, parse_inv
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import ClusterMismatch, NodeUnreachable, QuorumLost, TimedOut
 from gossipcache.home.directory import Home
+from gossipcache.home.identity import read_credentials
 from gossipcache.model.ids import Address
 from gossipcache.node.cluster.enrollment import EnrollmentServer
 from gossipcache.protocol.codec import Message, encode
@@ -150,4 +151,4 @@ def test_join_with_secret_issues_own_credentials_when_scheduler_has_no_quorum(
     home, seed = Home(tmp_path / "home"), degraded_scheduler.node.address
     assert seed is not None
     join_with_secret(home, secret_path, [seed])
-    assert home.read_credentials() is not None
+    assert read_credentials(home) is not None

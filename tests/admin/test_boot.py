@@ -15,6 +15,7 @@ from gossipcache.admin.boot import BootEntry
 from gossipcache.admin.lifecycle import stop_node
 from gossipcache.errors import GossipcacheError, NotFound
 from gossipcache.home.directory import Home
+from gossipcache.home.node_lock import find_running_node, is_locked
 from tests.cli.conftest import RunCli
 from tests.embedded import found_cluster
 
@@ -44,7 +45,7 @@ def crontab(tmp_path: Path, home: Home, monkeypatch: pytest.MonkeyPatch) -> Iter
     install_script("loginctl", "exit 1")
     install_script("crontab", CRONTAB_SCRIPT)
     yield tmp_path / "crontab"
-    if home.is_locked():
+    if is_locked(home):
         stop_node(home)
 
 
@@ -100,15 +101,15 @@ def test_enabled_node_starts_at_boot_unless_drained(run: RunCli, home: Home, cro
         subprocess.run(["sh", "-c", line], check=True)
 
     assert run("--json", "node", "enable").json["method"] == "cron"
-    running = home.find_running_node()
+    running = find_running_node(home)
     assert running is not None
     boot()
-    assert home.find_running_node() == running
+    assert find_running_node(home) == running
     assert run("node", "stop").code == 0
     boot()
     assert run("node", "drain").code == 0
     boot()
-    assert not home.is_locked()
+    assert not is_locked(home)
     assert run("--json", "node", "disable").json["was_enabled"]
 
 
@@ -133,4 +134,4 @@ def test_boot_waits_until_address_exists(
     clock = SimpleNamespace(monotonic=time.monotonic, sleep=assign_address)
     monkeypatch.setattr("gossipcache.admin.lifecycle.time", clock)
     assert run("node", "boot").code == 0
-    assert home.is_locked()
+    assert is_locked(home)

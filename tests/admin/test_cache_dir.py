@@ -12,6 +12,8 @@ from gossipcache.admin.cache_dir import create_linked_home, prepare_cache_dir
 from gossipcache.admin.local_home import LocalHome
 from gossipcache.errors import NodeUnreachable, NotPermitted
 from gossipcache.home.default_home import find_checkout_root, find_per_host_home, resolve_home
+from gossipcache.home.identity import is_member
+from gossipcache.home.node_lock import lock_node
 
 
 @pytest.fixture
@@ -85,7 +87,7 @@ def test_reinstalled_machine_is_member_again_when_its_disk_has_survived(disk: Pa
     leftover.prepare()
     leftover.config_path.write_text("name = 'mine'")
     join(disk, succeeds=False)
-    assert resolve_home(None).is_member()
+    assert is_member(resolve_home(None))
     assert "name = 'mine'" in [path.read_text() for path in disk.glob("*/config.toml*")]
 
 
@@ -111,7 +113,7 @@ def test_unsafe_directory_is_refused(disk: Path, fault: str) -> None:
 
 
 def test_former_home_is_no_substitute_when_disk_is_not_mounted(disk: Path) -> None:
-    with resolve_home(None).lock_node():
+    with lock_node(resolve_home(None)):
         pass
     join(disk)
     shutil.rmtree(disk)

@@ -17,6 +17,8 @@ from gossipcache import __version__
 from gossipcache.cli.app import cli, main
 from gossipcache.errors import Conflict
 from gossipcache.home.directory import Home
+from gossipcache.home.identity import read_credentials
+from gossipcache.home.node_lock import is_locked
 from gossipcache.system.build import compute_build_id
 from tests.cli.conftest import RunCli
 from tests.embedded import EmbeddedDaemon, found_cluster
@@ -29,13 +31,13 @@ REFERENCE = (ROOT / "docs/reference/cli.md").read_text()
 @pytest.mark.parametrize("command", ["unpin x", "gc", "verify", "members", "ring"])
 def test_maintenance_command_does_not_start_node(run: RunCli, home: Home, command: str) -> None:
     assert run(*command.split()).code == 4
-    assert not home.is_locked()
+    assert not is_locked(home)
 
 
 def test_no_start_prevents_autostart(run: RunCli, home: Home) -> None:
     for command in ("stat x", "ls", "delete x", "export x y", "import README.md"):
         assert run(*command.split(), "--no-start").code == 4
-    assert not home.is_locked()
+    assert not is_locked(home)
 
 
 def test_autostart_is_skipped_when_environment_sets_address(
@@ -51,7 +53,7 @@ def test_autostart_is_skipped_when_home_belongs_to_another_user(
     found_cluster(home)
     monkeypatch.setattr("os.geteuid", lambda: home.key_path.stat().st_uid + 1)
     assert run("ls").code == 4
-    assert not home.is_locked()
+    assert not is_locked(home)
 
 
 @pytest.mark.parametrize(
@@ -75,7 +77,7 @@ def test_cluster_init_refuses_to_overwrite_a_recovery_file(
     key = tmp_path / "recovery.key"
     key.write_text("of another cluster")
     assert run("cluster", "init", "--recovery-file", str(key)).code == Conflict.exit_code
-    assert (key.read_text(), home.read_credentials()) == ("of another cluster", None)
+    assert (key.read_text(), read_credentials(home)) == ("of another cluster", None)
 
 
 def test_cluster_leave_is_refused_when_node_is_no_member(run: RunCli) -> None:

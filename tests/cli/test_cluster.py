@@ -16,6 +16,7 @@ from gossipcache.auth.invites import (
 )
 from gossipcache.cli.options import read_token_argument
 from gossipcache.home.directory import Home
+from gossipcache.home.identity import read_credentials
 from gossipcache.home.private_files import write_private_file
 from gossipcache.model.ids import Address
 from tests.cli.conftest import FakeTerminal, RunCli
@@ -76,14 +77,14 @@ def test_join_rejects_mistyped_token_before_connecting(run: RunCli, home: Home) 
     result = run("join", code[:20] + ("b" if code[20] != "b" else "c") + code[21:])
     assert result.code == 2
     assert "invite" in result.err
-    assert home.read_credentials() is None
+    assert read_credentials(home) is None
 
 
 def test_join_exits_4_when_scheduler_is_unreachable(run: RunCli, home: Home) -> None:
     result = run("join", UNREACHABLE_TOKEN)
     assert result.code == 4
     assert "127.0.0.1:1" in result.err
-    assert home.read_credentials() is None
+    assert read_credentials(home) is None
 
 
 def add_member(run: RunCli, founder: EmbeddedDaemon) -> tuple[EmbeddedDaemon, str]:

@@ -22,6 +22,7 @@ from gossipcache.errors import GossipcacheError, NotPermitted, UsageError
 from gossipcache.home import default_home
 from gossipcache.home.directory import Home
 from gossipcache.home.file_lock import FileLock
+from gossipcache.home.identity import ensure_node_key_seed
 from gossipcache.requests import ExportRequest, TaskQuery
 from tests.cli.conftest import RunCli
 from tests.embedded import EmbeddedDaemon
@@ -179,7 +180,7 @@ def record_other_files(home: Home, _request: ExportRequest) -> None:
 @pytest.mark.parametrize(
     ("name", "action"),
     [
-        ("node.key", lambda home, _request: home.ensure_node_key_seed()),
+        ("node.key", lambda home, _request: ensure_node_key_seed(home)),
         ("files", lock_checkout),
         ("files", check_deletion),
         ("files", record_other_files),
@@ -190,7 +191,7 @@ def test_hint_gives_back_what_root_has_left(
 ) -> None:
     with tempfile.TemporaryDirectory() as directory:  # Only root can enter `tmp_path`.
         home = Home(Path(directory, "my home"))
-        home.ensure_node_key_seed()
+        ensure_node_key_seed(home)
         home.checkouts_path.mkdir(0o700)
         give_away(Path(directory))
         os.chown(home.path / name, 0, 0)

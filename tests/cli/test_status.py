@@ -11,6 +11,7 @@ import pytest
 from gossipcache import Cache
 from gossipcache.errors import NodeUnreachable, NoSpace
 from gossipcache.home.directory import Home
+from gossipcache.home.node_lock import is_locked
 from tests.cli.conftest import RunCli
 from tests.e2e.cluster import wait_until
 from tests.embedded import EmbeddedDaemon
@@ -148,7 +149,7 @@ def test_status_does_not_start_node(run: RunCli, home: Home) -> None:
     assert run("status").code == 4
     with pytest.raises(NodeUnreachable):
         Cache(home.path).status()
-    assert not home.is_locked()
+    assert not is_locked(home)
 
 
 def test_status_is_unreachable_when_node_is_stopped(run: RunCli, home: Home) -> None:

@@ -21,6 +21,7 @@ from gossipcache.client.library import async_cache
 from gossipcache.client.library.file import WRITE_BUFFER_BYTES
 from gossipcache.errors import NodeUnreachable, TimedOut
 from gossipcache.home.directory import Home
+from gossipcache.home.node_lock import find_running_node
 from gossipcache.testing import LocalNode, cluster
 
 DESCRIPTOR_LIMIT = 96
@@ -90,7 +91,7 @@ async def make_bursts(node_pid: int, cache: AsyncCache) -> None:
 
 
 def test_bursts_succeed_when_they_exceed_descriptor_limit(node: LocalNode) -> None:
-    running = Home(node.home).find_running_node()
+    running = find_running_node(Home(node.home))
     assert running is not None
     run_with_few_descriptors(partial(make_bursts, running.pid), node, "asyncio")
 

@@ -26,6 +26,7 @@ from gossipcache.client.transport import api, http
 from gossipcache.client.transport.http import HUNG_NODE_HINT
 from gossipcache.daemon import listeners
 from gossipcache.errors import TimedOut, UsageError
+from gossipcache.home.command_locks import lock_startup
 from gossipcache.home.directory import Home
 from gossipcache.home.file_lock import FileLock
 from gossipcache.model.results import ImportResult, ProgressCallback
@@ -203,7 +204,7 @@ def test_call_times_out_when_another_process_starts_node(tmp_path: Path) -> None
     home = Home(tmp_path / "home")
     home.prepare()
     started_at = time.monotonic()
-    with home.lock_startup(), pytest.raises(TimedOut):
+    with lock_startup(home), pytest.raises(TimedOut):
         Cache(home.path).stat("x", timeout_s=0.2)
     assert time.monotonic() - started_at < api.RESPONSE_GRACE_S
 

@@ -18,6 +18,7 @@ from gossipcache.client.transport.deadline import Deadline, ResponseDeadline
 from gossipcache.client.transport.http import HttpConnection, MalformedResponse
 from gossipcache.errors import Busy, EntryNotFound, GossipcacheError, NodeUnreachable
 from gossipcache.home.directory import Home, short_socket_path
+from gossipcache.home.node_lock import lock_node
 from gossipcache.httpd.ndjson import encode_line
 from gossipcache.model.results import ImportResult
 from gossipcache.requests import ContentRequest, FetchRequest, ImportRequest, StatRequest, TaskQuery
@@ -327,6 +328,6 @@ def test_client_falls_back_to_system_node_when_user_runs_none(
         with EmbeddedDaemon(own):
             assert find_responder(own) == "user"
         assert find_responder(own) == "machine"
-        with own.lock_node():
+        with lock_node(own):
             assert find_responder(own) == "none", "the user's node is starting"
     assert find_responder(own) == "none"

@@ -21,6 +21,7 @@ from gossipcache.errors import (
     UsageError,
 )
 from gossipcache.home.config_file import update_config
+from gossipcache.home.node_lock import is_locked
 from gossipcache.model.hints import COMMAND_PATTERN
 from gossipcache.system.build import BUILDS_DIRECTORY
 from tests.admin.test_add_hosts import Lab, lab
@@ -86,7 +87,7 @@ def test_stranger_and_other_build_fail_with_hints_that_work(lab: Lab, hosts: Fak
     lab.run("here", "import", str(create_files(lab.root / "model", 1, 10)))
     member, stranger = export(lab, "--hosts", "a,b", exit_code=PartialFailure.exit_code)
     assert (member["state"], stranger["state"]) == ("done", "failed")
-    assert not lab.homes["b"].is_locked()
+    assert not is_locked(lab.homes["b"])
     follow_hint(lab, stranger)
     export(lab, "--hosts", "b")
     assert "cached" in lab.run("here", "export", "model/", "again/", "--hosts", "b").stdout

@@ -21,7 +21,9 @@ from gossipcache import Cache
 from gossipcache.admin.admission import request_admission
 from gossipcache.auth.invites import parse_invite_token
 from gossipcache.files.stat_cache_files import StatCacheFile
-from gossipcache.home.directory import Home, parse_ready_line
+from gossipcache.home.directory import Home
+from gossipcache.home.identity import ensure_node_key_seed
+from gossipcache.home.node_lock import parse_ready_line, read_running_node
 from gossipcache.model.ids import INVITE_ID_BYTES, MIRROR_PREFIX
 from gossipcache.node.commands.single_flight import build_claim_name
 from gossipcache.protocol.blob import LARGE_FILE_BYTES
@@ -150,7 +152,7 @@ class _Recorder:
         self._random_ids |= {
             "CLUSTER": credentials.cluster_id.hex(),
             "INVITE": invite.token[:INVITE_ID_BYTES].hex(),
-            "NODE": Identity(home.ensure_node_key_seed()).node_id.hex(),
+            "NODE": Identity(ensure_node_key_seed(home)).node_id.hex(),
         }
         seed = bytes.fromhex((self._machine.home / "recovery.key").read_text())
         self._found["recovery.key is the root's seed"] = (
@@ -238,7 +240,7 @@ class _Recorder:
         home = self._machine.home
         self._found["pins.json"] = json.loads((home / "pins.json").read_text())
         self._found["journal of the records"] = min(path.name for path in home.glob("records*"))
-        running = Home(home).read_running_node()
+        running = read_running_node(Home(home))
         assert running is not None
         self._found["ready line"] = dict.fromkeys(parse_ready_line(running.ready))
 

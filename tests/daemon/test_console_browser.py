@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from gossipcache.home.directory import parse_ready_line
+from gossipcache.home.node_lock import parse_ready_line, read_running_node
 from gossipcache.requests import PushRequest, TaskQuery
 from gossipcache.testing import cluster
 from tests.browser import Page, open_browser
@@ -91,7 +91,7 @@ def page(nodes: dict[str, Node], window: Page) -> Iterator[Page]:
 
 
 def locate_console(node: Node) -> str:
-    running = node.home.read_running_node()
+    running = read_running_node(node.home)
     assert running is not None
     return f"http://{parse_ready_line(running.ready)['gateway']}/"
 

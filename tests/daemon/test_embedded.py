@@ -20,6 +20,8 @@ from gossipcache.daemon.embedded import running_node
 from gossipcache.daemon.listeners import ControlServer
 from gossipcache.errors import HomeInUse, NodeUnreachable, NotPermitted, PartialFailure, UsageError
 from gossipcache.home.directory import Home
+from gossipcache.home.identity import ensure_node_key_seed, write_credentials
+from gossipcache.home.saved_addresses import read_invite_hosts, write_invite_hosts
 from gossipcache.model.ids import parse_address
 from gossipcache.protocol.signing import Identity
 from tests.fakes.authority import FakeCluster
@@ -200,8 +202,8 @@ async def test_public_listen_address_requires_credentials(tmp_path: Path) -> Non
 async def test_start_fails_when_no_configured_role_is_granted(tmp_path: Path) -> None:
     home = Home(tmp_path / "home")
     home.prepare()
-    credentials = FakeCluster().credentials(Identity(home.ensure_node_key_seed()))
-    home.write_credentials(credentials._replace(roles=("peer",)))
+    credentials = FakeCluster().credentials(Identity(ensure_node_key_seed(home)))
+    write_credentials(home, credentials._replace(roles=("peer",)))
     with pytest.raises(NotPermitted, match=r"scheduler.*peer"):
         async with open_node(home.path, settings={"roles": ["scheduler"]}):
             pytest.fail("runs without any role")
@@ -213,12 +215,12 @@ async def test_invite_hosts_are_kept_unless_members_are_forgotten(
 ) -> None:
     home = Home(tmp_path / "home")
     home.prepare()
-    credentials = FakeCluster().credentials(Identity(home.ensure_node_key_seed()))
-    home.write_credentials(credentials)
-    home.write_invite_hosts(credentials.cluster_id, [parse_address("localhost:9")])
+    credentials = FakeCluster().credentials(Identity(ensure_node_key_seed(home)))
+    write_credentials(home, credentials)
+    write_invite_hosts(home, credentials.cluster_id, [parse_address("localhost:9")])
     settings = {"listen": "127.0.0.1:0", "forget_members": is_forgetting}
     async with open_node(home.path, settings=settings):
-        hosts = home.read_invite_hosts(credentials.cluster_id)
+        hosts = read_invite_hosts(home, credentials.cluster_id)
     assert hosts == ([] if is_forgetting else ["dns:localhost:9"])
 
 

@@ -15,6 +15,7 @@ import pytest
 from gossipcache import testing
 from gossipcache.client.autostart import start_background_node
 from gossipcache.errors import NoSpace, NotPermitted
+from gossipcache.home.node_lock import read_running_node, wait_until_unlocked
 from tests.control import call_api
 from tests.e2e.cluster import LIMIT_S, Node, create_cluster, random_file, wait_until
 
@@ -65,9 +66,7 @@ def test_node_can_start_export_and_delete_on_full_disk(small_disk: Path, tmp_pat
             node.import_file(random_file(tmp_path / "other", MIB), "other")
         node.delete("big")
         node.import_file(tmp_path / "other", "other")
-        wait_until(
-            lambda: node.home.read_running_node() is not None, "node.json is written at last"
-        )
+        wait_until(lambda: read_running_node(node.home) is not None, "node.json is written at last")
 
 
 @pytest.fixture
@@ -131,7 +130,7 @@ def test_node_starts_on_read_only_disk_and_writes_after_remount(
             node.import_file(source, "new")
         finally:
             call_api(node.client, "POST", "/v1/stop")
-            assert node.home.wait_until_unlocked(LIMIT_S)
+            assert wait_until_unlocked(node.home, LIMIT_S)
 
 
 @pytest.mark.slow

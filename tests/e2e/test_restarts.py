@@ -18,6 +18,8 @@ import pytest
 
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.home.directory import Home
+from gossipcache.home.node_lock import is_locked, read_running_node, wait_until_unlocked
+from gossipcache.home.saved_addresses import has_saved_members
 from gossipcache.model.results import DrainResult
 from gossipcache.requests import DrainRequest
 from tests.control import call_api
@@ -45,10 +47,10 @@ class Machine:
         return ready
 
     def kill(self) -> None:
-        running = self.home.read_running_node()
-        if running is not None and self.home.is_locked():
+        running = read_running_node(self.home)
+        if running is not None and is_locked(self.home):
             os.kill(running.pid, signal.SIGKILL)
-            assert self.home.wait_until_unlocked(LIMIT_S)
+            assert wait_until_unlocked(self.home, LIMIT_S)
 
     def wait_for_member_names(self, count: int) -> set[str]:
         """Wait for `count` live members and return their names."""
@@ -59,7 +61,7 @@ class Machine:
         return {item["name"] for item in answer["members"] if item["state"] == "alive"}
 
     def read_saved_member_names(self) -> set[str]:
-        if not self.home.has_saved_members():
+        if not has_saved_members(self.home):
             return set()
         snapshot = json.loads(self.home.members_path.read_text())
         return {item["name"] for item in snapshot["members"]}
@@ -161,12 +163,12 @@ def test_standalone_node_opens_port_only_while_asked_to(machines: list[Machine])
     opened = node.run("node", "restart", "--listen", "127.0.0.1:0")
     joined = other.run("node", "start", "--join", json.loads(opened.stdout)["listen"])
     assert joined.returncode == 0
-    wait_until(node.home.has_saved_members, "the node has saved the other one")
+    wait_until(lambda: has_saved_members(node.home), "the node has saved the other one")
 
     assert node.run("config", "unset", "listen").returncode == 0
     assert json.loads(node.run("node", "restart").stdout)["listen"] == "none"
     assert node.run("node", "restart", "--forget-members").returncode == 0
-    assert not node.home.has_saved_members()
+    assert not has_saved_members(node.home)
     created = node.run("cluster", "init", "--listen", "127.0.0.1:0")
     assert created.returncode == 0
 

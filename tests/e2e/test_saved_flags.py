@@ -17,7 +17,8 @@ from gossipcache.cli.node import restart_command, start_command
 from gossipcache.cli.options import global_options
 from gossipcache.client.autostart import read_settings
 from gossipcache.client.transport.api import ControlClient
-from gossipcache.home.directory import Home, parse_ready_line
+from gossipcache.home.directory import Home
+from gossipcache.home.node_lock import parse_ready_line, read_running_node
 from tests.control import call_api
 from tests.e2e.test_restarts import Machine
 from tests.gateway.test_tls import create_certificate
@@ -69,7 +70,7 @@ def run(home: Home, *arguments: str) -> int:
 
 def read_running(home: Home) -> tuple[dict[str, Any], dict[str, str]]:
     """Return the settings and the ready line of the running node."""
-    running = home.read_running_node()
+    running = read_running_node(home)
     assert running is not None
     return running.settings, parse_ready_line(running.ready)
 

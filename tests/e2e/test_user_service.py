@@ -10,6 +10,7 @@ import pytest
 from gossipcache.errors import NodeUnreachable, NotFound, UsageError
 from gossipcache.home.config_file import update_config
 from gossipcache.home.directory import Home
+from gossipcache.home.node_lock import find_running_node
 from tests.e2e.user_manager import SystemdMachine, boot_machine, wait_until
 
 pytestmark = pytest.mark.slow
@@ -28,7 +29,7 @@ class EnabledNode:
 
     def find_pid(self) -> str | None:
         """Return the node's pid, if both agree that it is running."""
-        running = self.home.find_running_node()
+        running = find_running_node(self.home)
         if running is None or self.read_state() != "active":
             return None
         pid = self._machine.systemctl("show", "--value", "--property=MainPID", self.unit)
@@ -54,7 +55,7 @@ def test_systemd_restarts_node_after_crash_and_boot_but_not_after_stop(tmp_path:
         machine.gossipcache("node", "restart", GOSSIPCACHE_ZONE="rack-1")
         node.kill()
         wait_until(node.find_pid)
-        running = node.home.find_running_node()
+        running = find_running_node(node.home)
         assert running is not None
         assert running.settings["zone"] == "rack-1"
 

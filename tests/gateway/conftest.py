@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from gossipcache.home.directory import Home, parse_ready_line
+from gossipcache.home.directory import Home
+from gossipcache.home.node_lock import parse_ready_line, read_running_node
 from gossipcache.testing import LocalNode, cluster
 from tests.e2e.cluster import wait_until
 
@@ -42,8 +43,8 @@ class GatewayClient:
         self.node = node
         self._timeout_s = timeout_s
         home = Home(node.home)
-        wait_until(lambda: home.read_running_node() is not None, "the node has told its addresses")
-        running = home.read_running_node()
+        wait_until(lambda: read_running_node(home) is not None, "the node has told its addresses")
+        running = read_running_node(home)
         assert running is not None
         self.address = parse_ready_line(running.ready)[listener]
 

@@ -25,9 +25,24 @@ from gossipcache.errors import (
     UnsupportedVersion,
     UsageError,
 )
+from gossipcache.home.command_locks import lock_startup
 from gossipcache.home.default_home import resolve_home
-from gossipcache.home.directory import Home, RunningNode
+from gossipcache.home.directory import Home
 from gossipcache.home.file_lock import FileLock
+from gossipcache.home.identity import (
+    ensure_node_key_seed,
+    is_member,
+    read_credentials,
+    write_credentials,
+)
+from gossipcache.home.node_lock import (
+    RunningNode,
+    is_locked,
+    lock_node,
+    read_running_node,
+    wait_until_unlocked,
+    write_running_node,
+)
 from gossipcache.home.private_files import open_private_file, write_private_file
 from gossipcache.protocol.codec import decode, encode
 from gossipcache.protocol.policy import MAX_REVOCATIONS, SigningKeys
@@ -53,8 +68,8 @@ def mode(path: Path) -> int:
 def test_created_files_are_private(home: Home) -> None:
     previous = os.umask(0)
     try:
-        home.ensure_node_key_seed()
-        home.write_credentials(CREDENTIALS)
+        ensure_node_key_seed(home)
+        write_credentials(home, CREDENTIALS)
     finally:
         os.umask(previous)
     assert mode(home.path) == 0o700
@@ -81,19 +96,19 @@ def test_prepare_rejects_directory_with_unrelated_files(tmp_path: Path) -> None:
 
 
 def test_node_seed_is_created_once(home: Home) -> None:
-    seed = home.ensure_node_key_seed()
+    seed = ensure_node_key_seed(home)
     assert len(seed) == 32
-    assert home.ensure_node_key_seed() == seed
+    assert ensure_node_key_seed(home) == seed
 
 
 def test_group_readable_key_is_made_private(home: Home, caplog: pytest.LogCaptureFixture) -> None:
     """Kubernetes grants a group access to every file in a volume each time it mounts it."""
-    seed = home.ensure_node_key_seed()
+    seed = ensure_node_key_seed(home)
     home.key_path.chmod(0o660)
-    assert home.ensure_node_key_seed() == seed
+    assert ensure_node_key_seed(home) == seed
     assert mode(home.key_path) == 0o600
     assert str(home.key_path) in caplog.text
-    home.ensure_node_key_seed()
+    ensure_node_key_seed(home)
     assert len(caplog.records) == 1
 
 
@@ -111,7 +126,7 @@ def refuse_to_create_files(monkeypatch: pytest.MonkeyPatch, code: int) -> None:
 
 def make_world_readable(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the home and its key world-readable, and turn chmod into a no-op."""
-    home.ensure_node_key_seed()
+    ensure_node_key_seed(home)
     home.path.chmod(0o755)
     home.key_path.chmod(0o644)
     monkeypatch.setattr(os, "fchmod", lambda *_: None)
@@ -132,7 +147,7 @@ def test_volume_without_file_modes_is_accepted_with_warning(
     make_world_readable(home, monkeypatch)
     monkeypatch.setattr(os, "open", open_with_fixed_mode)
     home.prepare()
-    assert len(home.ensure_node_key_seed()) == 32
+    assert len(ensure_node_key_seed(home)) == 32
     assert len(caplog.records) == 2
 
 
@@ -141,7 +156,7 @@ def test_world_readable_key_is_rejected_when_chmod_has_no_effect(
 ) -> None:
     make_world_readable(home, monkeypatch)
     with pytest.raises(NotPermitted, match=str(home.key_path)) as caught:
-        home.ensure_node_key_seed()
+        ensure_node_key_seed(home)
     assert "chmod 600" in caught.value.hint
 
 
@@ -157,7 +172,7 @@ def test_owner_keeps_access_under_restrictive_umask(tmp_path: Path) -> None:
     previous = os.umask(0o777)
     try:
         home.prepare()
-        with home.lock_startup(), home.lock_node():
+        with lock_startup(home), lock_node(home):
             pass
     finally:
         os.umask(previous)
@@ -274,21 +289,21 @@ def test_group_owned_home_is_accepted_unless_parent_is_world_writable(
 def test_error_names_home_owned_by_another_user(
     home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with home.lock_node():
+    with lock_node(home):
         pass
     refuse_to_create_files(monkeypatch, errno.EACCES)
     with pytest.raises(NotPermitted, match=str(home.path)):
-        home.is_locked()
+        is_locked(home)
 
 
 def test_home_can_be_locked_on_read_only_file_system(
     home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with home.lock_node():  # Like `node run`, which creates only this lock file.
+    with lock_node(home):  # Like `node run`, which creates only this lock file.
         pass
     refuse_to_create_files(monkeypatch, errno.EROFS)
-    with home.lock_startup(), home.lock_node():
-        assert home.is_locked()
+    with lock_startup(home), lock_node(home):
+        assert is_locked(home)
 
 
 def test_new_key_is_synced_to_disk(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -297,7 +312,7 @@ def test_new_key_is_synced_to_disk(home: Home, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(
         os, "fsync", lambda descriptor: synced.append(stat.S_IFMT(os.fstat(descriptor).st_mode))
     )
-    home.ensure_node_key_seed()
+    ensure_node_key_seed(home)
     assert synced == [stat.S_IFREG, stat.S_IFDIR]
 
 
@@ -319,7 +334,7 @@ def test_write_private_works_in_unreadable_directory(
 def test_corrupt_key_is_not_regenerated(home: Home) -> None:
     write_private_file(home.key_path, b"half a k")
     with pytest.raises(IntegrityError):
-        home.ensure_node_key_seed()
+        ensure_node_key_seed(home)
 
 
 def test_prepare_is_safe_when_called_concurrently(tmp_path: Path) -> None:
@@ -347,29 +362,29 @@ def test_prepare_rejects_regular_file(tmp_path: Path) -> None:
 
 
 def test_node_lock_is_exclusive(home: Home) -> None:
-    assert not home.is_locked()
-    with home.lock_node():
-        home.write_running_node(RunningNode(4242, "foreground"))
-        assert home.is_locked()
-        with pytest.raises(HomeInUse, match="4242"), home.lock_node():
+    assert not is_locked(home)
+    with lock_node(home):
+        write_running_node(home, RunningNode(4242, "foreground"))
+        assert is_locked(home)
+        with pytest.raises(HomeInUse, match="4242"), lock_node(home):
             pass
-    assert not home.is_locked()
-    assert home.read_running_node() is None
+    assert not is_locked(home)
+    assert read_running_node(home) is None
 
 
 def test_node_lock_clears_stale_running_node(home: Home) -> None:
-    home.write_running_node(RunningNode(4242, "background", "ready listen=127.0.0.1:1"))
-    with home.lock_node():
-        assert home.read_running_node() is None
+    write_running_node(home, RunningNode(4242, "background", "ready listen=127.0.0.1:1"))
+    with lock_node(home):
+        assert read_running_node(home) is None
 
 
 def test_forked_child_does_not_keep_lock_held(home: Home) -> None:
     with ExitStack() as children:
-        with home.lock_node(), home.lock_startup():
+        with lock_node(home), lock_startup(home):
             children.enter_context(forked_child())
-            assert home.is_locked()
-        assert home.wait_until_unlocked(10)
-        with home.lock_node(), home.lock_startup():
+            assert is_locked(home)
+        assert wait_until_unlocked(home, 10)
+        with lock_node(home), lock_startup(home):
             pass
 
 
@@ -400,22 +415,22 @@ def test_other_thread_can_fork_while_a_lock_file_is_being_opened(
 
 def test_forked_child_does_not_release_parent_lock(home: Home) -> None:
     try:
-        with home.lock_node():
-            home.write_running_node(RunningNode(4242, "foreground"))
+        with lock_node(home):
+            write_running_node(home, RunningNode(4242, "foreground"))
             pid = os.fork()
             if not pid:
                 raise ChildProcessError
             assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
-            assert home.is_locked()
-            assert home.read_running_node() is not None
+            assert is_locked(home)
+            assert read_running_node(home) is not None
     except ChildProcessError:
         os._exit(0)
 
 
 def test_credentials_round_trip(home: Home) -> None:
-    assert home.read_credentials() is None
-    home.write_credentials(CREDENTIALS)
-    assert home.read_credentials() == CREDENTIALS
+    assert read_credentials(home) is None
+    write_credentials(home, CREDENTIALS)
+    assert read_credentials(home) == CREDENTIALS
 
 
 @pytest.mark.parametrize(
@@ -439,8 +454,8 @@ def test_credentials_round_trip_with_max_revocations(home: Home) -> None:
     keys = decode(decode(credentials.signing_keys, Signed).payload, SigningKeys)
     new = rotate_signing_key(b"cluster root".ljust(32, b"."), b"k" * 32, keys)
     full = credentials._replace(signing_keys=encode(new.transitional_keys), code=bytes(8))
-    home.write_credentials(full)
-    assert home.read_credentials() == full
+    write_credentials(home, full)
+    assert read_credentials(home) == full
 
 
 def test_file_lock_fails_when_read_only_disk_cannot_create_it(
@@ -453,13 +468,13 @@ def test_file_lock_fails_when_read_only_disk_cannot_create_it(
 
 
 def test_node_key_is_not_replaced_when_its_lookup_fails(home: Home) -> None:
-    seed = home.ensure_node_key_seed()
+    seed = ensure_node_key_seed(home)
     with fail_calls("stat", home.key_path), pytest.raises(OSError, match=rf"Errno {errno.EIO}"):
-        home.ensure_node_key_seed()
-    assert home.ensure_node_key_seed() == seed
+        ensure_node_key_seed(home)
+    assert ensure_node_key_seed(home) == seed
 
 
 def test_unreadable_members_do_not_make_a_node_standalone(home: Home) -> None:
     home.members_path.mkdir()  # Even root cannot read this.
     with pytest.raises(IsADirectoryError):
-        home.is_member()
+        is_member(home)

@@ -22,6 +22,7 @@ from gossipcache.client.transport.api import RESPONSE_GRACE_S
 from gossipcache.client.transport.http import HUNG_NODE_HINT
 from gossipcache.errors import NodeUnreachable, PartialFailure, TimedOut
 from gossipcache.home.directory import Home
+from gossipcache.home.node_lock import find_running_node
 from gossipcache.testing import LocalNode, cluster
 from tests.promises.library_calls import LARGE_BYTES, METHODS_THAT_NEVER_WAIT, ROWS, Call, Row
 from tests.promises.table import check_cells
@@ -60,7 +61,7 @@ def test_both_classes_take_same_arguments(name: str) -> None:
 
 @contextmanager
 def freeze(node: LocalNode) -> Iterator[None]:
-    running = Home(node.home).find_running_node()
+    running = find_running_node(Home(node.home))
     assert running is not None
     os.kill(running.pid, signal.SIGSTOP)
     try:

@@ -24,6 +24,7 @@ from gossipcache.client.commands.export import update
 from gossipcache.client.commands.export.plan import Route
 from gossipcache.client.commands.export.ranges import measure_free_bytes
 from gossipcache.home.directory import Home
+from gossipcache.home.node_lock import read_running_node
 from gossipcache.requests import DeleteRequest, ResolveRequest, StatusRequest, TaskQuery
 from gossipcache.system.daemonize import raise_open_file_limit
 from gossipcache.testing import LocalNode, cluster
@@ -199,7 +200,7 @@ def lose_holder(rows: dict[str, Reader], signum: int, directory: Path) -> Iterat
         prepare([*cells.values(), *twins.values()], holder, reader)
         for twin in twins.values():
             check_past(twin.case)
-        running = Home(holder.home).read_running_node()
+        running = read_running_node(Home(holder.home))
         assert running is not None
         with fill_disks(cells.values()), ThreadPoolExecutor(1) as pool:
             os.kill(running.pid, signum)

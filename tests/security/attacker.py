@@ -15,6 +15,7 @@ import trio
 from gossipcache.auth.credentials import Credentials
 from gossipcache.auth.trust import LOOPBACK_CLUSTER
 from gossipcache.dht.membership.member import MemberProfile, compute_boot_incarnation
+from gossipcache.home.identity import ensure_node_key_seed
 from gossipcache.model.ids import Address, NodeId, parse_address
 from gossipcache.net.datagram_crypto import DatagramCipher
 from gossipcache.net.pool import ConnectionManager
@@ -115,7 +116,7 @@ def make_cipher(identity: Identity) -> DatagramCipher:
 
 
 def key_of(node: Node) -> PublicKey:
-    return Identity(node.home.ensure_node_key_seed()).public_key
+    return Identity(ensure_node_key_seed(node.home)).public_key
 
 
 def encode_gossip(

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from gossipcache.home.directory import parse_ready_line
+from gossipcache.home.node_lock import parse_ready_line, read_running_node
 from tests.e2e.cluster import Node, create_cluster, random_file
 from tests.security.attacker import MIB, rss_bytes
 
@@ -28,7 +28,7 @@ class Target:
     @property
     def metrics_address(self) -> str:
         """The address of an HTTP server that anyone can reach."""
-        running = self.victim.home.read_running_node()
+        running = read_running_node(self.victim.home)
         assert running is not None
         return parse_ready_line(running.ready)["metrics"]
 

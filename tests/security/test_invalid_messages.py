@@ -9,6 +9,7 @@ import trio
 
 from gossipcache.auth.trust import LOOPBACK_CLUSTER
 from gossipcache.errors import IntegrityError, NotReady
+from gossipcache.home.identity import ensure_node_key_seed
 from gossipcache.model.ids import Address, BlobId, NodeId, derive_task_id
 from gossipcache.protocol.messages.membership import SyncPush
 from gossipcache.protocol.messages.schedule import (
@@ -104,7 +105,7 @@ def test_bogus_announcement_does_not_create_holder(target: Target) -> None:
 
 @pytest.mark.slow
 def test_replica_rejects_announcement_when_another_node_signed_it(target: Target) -> None:
-    holder = Identity(target.friend.home.ensure_node_key_seed())
+    holder = Identity(ensure_node_key_seed(target.friend.home))
     before = target.victim.metric("invalid_signatures_announcement")
 
     async def relay() -> None:

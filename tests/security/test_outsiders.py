@@ -15,6 +15,7 @@ import pytest
 import trio
 
 from gossipcache.errors import NotPermitted
+from gossipcache.home.identity import ensure_node_key_seed, write_credentials
 from gossipcache.model.ids import Address, TaskId
 from gossipcache.protocol.messages.records import ReadRecordsRequest, ReadRecordsResponse
 from gossipcache.protocol.messages.schedule import HoldersRequest, HoldersResponse
@@ -86,7 +87,7 @@ def create_admitted_node(cluster: Nodes, name: str, members: FakeCluster) -> Nod
     node = Node(cluster.directory, name, {})
     cluster.nodes.append(node)
     node.home.prepare()
-    node.home.write_credentials(members.credentials(Identity(node.home.ensure_node_key_seed())))
+    write_credentials(node.home, members.credentials(Identity(ensure_node_key_seed(node.home))))
     return node
 
 
@@ -228,7 +229,7 @@ def test_standalone_node_refuses_non_loopback_address(tmp_path: Path, address: s
 def test_logs_and_command_output_contain_no_keys(recorded: RecordedCluster) -> None:
     hidden = [
         recorded.cluster.authority.signing_key.seed.hex(),
-        recorded.one.home.ensure_node_key_seed().hex(),
+        ensure_node_key_seed(recorded.one.home).hex(),
     ]
     shown = [
         recorded.one.home.log_path.read_text(),

@@ -16,6 +16,7 @@ from gossipcache.client.transport.api import ControlClient
 from gossipcache.daemon.handlers import HANDLERS
 from gossipcache.errors import NotPermitted
 from gossipcache.home.directory import Home
+from gossipcache.home.identity import read_credentials
 from tests.control import call_api
 
 CLUSTER_SECRET = "0123456789abcdef" * 4
@@ -65,7 +66,7 @@ def test_container_cannot_create_invite(container: Home) -> None:
 @pytest.mark.slow
 def test_container_cannot_read_credentials(home: Home, container: Home) -> None:
     invite = call_api(ControlClient(home), "POST", "/v1/invites", body={})["code"]
-    credentials = home.read_credentials()
+    credentials = read_credentials(home)
     assert credentials is not None
     signing_key = credentials.signing_seed
     secrets = (

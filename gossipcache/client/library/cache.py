@@ -62,6 +62,7 @@ from gossipcache.errors import (
 )
 from gossipcache.files.exclude_files import Paths, read_exclude_files
 from gossipcache.home.default_home import find_checkout_root, resolve_home
+from gossipcache.home.node_lock import find_lock_holder
 from gossipcache.model.ids import derive_task_id, encode_task_name
 from gossipcache.model.path_filter import PathFilter, Patterns
 from gossipcache.model.results import (
@@ -1241,7 +1242,7 @@ class Cache:
         trio = sys.modules.get("trio")
         if trio is None or not trio.lowlevel.in_trio_run():
             return
-        holder = self._home.find_lock_holder()
+        holder = find_lock_holder(self._home)
         if holder is not None and holder.pid == os.getpid() and holder.is_running_locally():
             raise UsageError(
                 "cannot make a blocking call from the thread that runs the node",

@@ -42,6 +42,7 @@ from gossipcache.errors import (
     from_code,
 )
 from gossipcache.home.directory import Home
+from gossipcache.home.node_lock import check_not_used_by_other_host
 from gossipcache.home.system_node import explain_missing_node
 from gossipcache.model.fields import JsonObject
 from gossipcache.model.ids import encode_task_name
@@ -501,7 +502,7 @@ class ControlClient:
         try:
             return HttpConnection(self.home, min(self.deadline.remaining_s, CONNECT_TIMEOUT_S))
         except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError) as error:
-            self.home.check_not_used_by_other_host()
+            check_not_used_by_other_host(self.home)
             raise explain_missing_node(self.home) from error
         except PermissionError as error:
             raise NotPermitted(

@@ -32,6 +32,7 @@ from gossipcache.errors import (
     make_queue_timeout_error,
 )
 from gossipcache.home.directory import SYSTEM_SOCKET, Home, short_socket_path
+from gossipcache.home.node_lock import is_locked
 from gossipcache.model.warnings import QUEUE_HEADER, WARNING_HEADER
 from gossipcache.requests import HealthRequest
 from gossipcache.system.fd_passing import (
@@ -151,7 +152,7 @@ class HttpConnection:
             self._check_peer_uid()
         except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError):
             self._home.check_available()  # The system-wide node is no substitute for it.
-            if not self._home.is_default or self._home.is_locked():
+            if not self._home.is_default or is_locked(self._home):
                 raise
             with suppress(OSError):  # It is not running, or this user may not use it.
                 self._connect(SYSTEM_SOCKET, timeout_s)

@@ -25,6 +25,7 @@ from gossipcache.gateway.mirror.names import build_mirror_name
 from gossipcache.gateway.mirror.responses import ResponseCache
 from gossipcache.gateway.s3.listings import encode_continuation_token
 from gossipcache.home.directory import Home
+from gossipcache.home.identity import read_credentials
 from gossipcache.model.config import ALL_ROLES
 from gossipcache.model.ids import BlobId, TaskId, derive_task_id, normalize_cid
 from gossipcache.node.commands.single_flight import _ClaimChain
@@ -90,7 +91,7 @@ def _derive_cluster_from_secret() -> list[bytes]:
         secret.touch(0o600)
         secret.write_text(" A secret that is long enough to be accepted\n")
         join_with_secret(home, secret, seeds=[])
-        found = home.read_credentials()
+        found = read_credentials(home)
     assert found is not None
     return [found.cluster_id, found.root_key, found.signing_seed, found.code]
 

@@ -27,10 +27,29 @@ from gossipcache.dht.membership.member import SavedMember, SavedMembers
 from gossipcache.dht.membership.snapshot import MemberSnapshot
 from gossipcache.files.stat_cache import CachedFile, FileStamp, StatCache
 from gossipcache.files.stat_cache_files import StatCacheFile
+from gossipcache.home.autostart_block import block_autostart, find_autostart_obstacle
 from gossipcache.home.config_file import read_config_text, update_config
-from gossipcache.home.directory import Home, RunningNode
+from gossipcache.home.directory import Home
 from gossipcache.home.file_lock import FileLock
 from gossipcache.home.host import ProcessIdentity
+from gossipcache.home.identity import ensure_node_key_seed
+from gossipcache.home.node_lock import (
+    RunningNode,
+    _read_hosts,
+    find_lock_holder,
+    find_running_node,
+    lock_node,
+    write_running_node,
+)
+from gossipcache.home.saved_addresses import (
+    has_saved_members,
+    read_invite_hosts,
+    read_port,
+    read_seed_addresses,
+    write_invite_hosts,
+    write_port,
+    write_seed_addresses,
+)
 from gossipcache.home.settings import load_setting
 from gossipcache.model.results import StoreLookup
 from gossipcache.requests import TaskQuery
@@ -92,7 +111,7 @@ def _in_home(write: Callable[[Home], object], read: Callable[[Home], Any]) -> En
 
 def _write_key(home: Home) -> None:
     with patch("os.urandom", make_noise):
-        home.ensure_node_key_seed()
+        ensure_node_key_seed(home)
 
 
 def _write_running_node(home: Home) -> None:
@@ -104,19 +123,19 @@ def _write_running_node(home: Home) -> None:
         pid_namespace="pid",
         start_ticks="9",
     )
-    with patch("gossipcache.home.directory.identify_process", return_value=process):
-        home.write_running_node(RunningNode(7, "background", "ready", {"zone": "a"}, "build"))
+    with patch("gossipcache.home.node_lock.identify_process", return_value=process):
+        write_running_node(home, RunningNode(7, "background", "ready", {"zone": "a"}, "build"))
 
 
 def _read_running_node(home: Home) -> list[Any]:
     with FileLock(home.path / "node.lock") as lock:
         lock.acquire(0)
-        return [home.find_running_node(), home.find_lock_holder()]
+        return [find_running_node(home), find_lock_holder(home)]
 
 
 def _write_hosts(home: Home) -> None:
     for host in ("first", "second"):
-        with patch("gossipcache.home.directory.get_host_name", return_value=host), home.lock_node():
+        with patch("gossipcache.home.node_lock.get_host_name", return_value=host), lock_node(home):
             pass
 
 
@@ -137,7 +156,7 @@ def _write_last_seen(home: Home) -> None:
 
 
 def _read_members(home: Home) -> list[object]:
-    return [trio.run(_open_snapshot(home).load).listed, home.has_saved_members()]
+    return [trio.run(_open_snapshot(home).load).listed, has_saved_members(home)]
 
 
 def _write_journal(home: Home) -> None:
@@ -193,7 +212,7 @@ def _read_checkout_stamps(home: Home) -> Any:
 
 
 ENCODINGS = {
-    "key file": _in_home(_write_key, Home.ensure_node_key_seed),
+    "key file": _in_home(_write_key, ensure_node_key_seed),
     "added-hosts.json": _in_home(
         lambda home: remember_host(home, "user@host", KnownHost("ab", "ssh", "command", "dir")),
         read_known_hosts,
@@ -204,18 +223,18 @@ ENCODINGS = {
     "members.json with last addresses": _in_home(
         _write_last_seen, lambda home: trio.run(_open_snapshot(home).load)
     ),
-    "node.hosts": _in_home(_write_hosts, Home._read_hosts),
+    "node.hosts": _in_home(_write_hosts, _read_hosts),
     "node.invite-hosts": _in_home(
-        lambda home: home.write_invite_hosts(CLUSTER_ID, ADDRESSES),
-        lambda home: home.read_invite_hosts(CLUSTER_ID),
+        lambda home: write_invite_hosts(home, CLUSTER_ID, ADDRESSES),
+        lambda home: read_invite_hosts(home, CLUSTER_ID),
     ),
     "node.json": _in_home(_write_running_node, _read_running_node),
     "node.no-autostart": _in_home(
-        lambda home: home.block_autostart("reason"), Home.find_autostart_obstacle
+        lambda home: block_autostart(home, "reason"), find_autostart_obstacle
     ),
-    "node.port": _in_home(lambda home: home.write_port(258), Home.read_port),
+    "node.port": _in_home(lambda home: write_port(home, 258), read_port),
     "node.seeds": _in_home(
-        lambda home: home.write_seed_addresses(list(map(str, ADDRESSES))), Home.read_seed_addresses
+        lambda home: write_seed_addresses(home, list(map(str, ADDRESSES))), read_seed_addresses
     ),
     "journal": _in_home(_write_journal, _read_journal),
     "sidecar": _in_home(_write_sidecar, lambda home: list(_open_sidecars(home).read(1))),

@@ -21,6 +21,7 @@ from gossipcache.errors import (
     UsageError,
 )
 from gossipcache.home.default_home import resolve_home
+from gossipcache.home.identity import read_credentials
 from gossipcache.home.login_shell import check_no_hidden_node
 from gossipcache.home.system_node import has_system_node
 from gossipcache.model.hints import format_command, has_command
@@ -72,7 +73,7 @@ def serve_export(channel: SenderChannel, message: Export) -> None:
 
 def _check_member(client: ControlClient, job: ExportJob, host: str) -> None:
     """Raise `NotPermitted` for a stranger, whose node we must not start."""
-    credentials = client.home.read_credentials()
+    credentials = read_credentials(client.home)
     cluster_id = None if credentials is None else credentials.cluster_id.hex()
     if client.is_node_listening():
         cluster_id = client.send(PolicyRequest()).cluster_id
