@@ -7,9 +7,41 @@ from dataclasses import dataclass
 
 from gossipcache.dht.records.read_leases.holder import LeaseHolder
 from gossipcache.model.ids import derive_task_id, list_parent_names
-from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.rows import Reference
+
+
+@dataclass(slots=True)
+class KnownPath:
+    """What this node last knew a path to mean, which may be out of date."""
+
+    path: str
+    tag: str
+    name: str
+    """The path itself, or the directory that encloses it."""
+    reference: Reference | None
+    """The content of `name`, or None if the path is unknown."""
+    passed: list[tuple[str, Reference | None]]
+    """The longer names that the path does not resolve to, each with its content, if any."""
+
+    @property
+    def is_name(self) -> bool:
+        return not self.passed
+
+    @property
+    def is_in_directory(self) -> bool:
+        return self.reference is not None and not self.is_name
+
+
+def find_known_path(catalog: Catalog, path: str, parents: Sequence[str], tag: str) -> KnownPath:
+    """Look up `path` in the catalog as a name, or else in the first directory among `parents`."""
+    passed: list[tuple[str, Reference | None]] = []
+    for name in (path, *parents):
+        current = catalog.find_current(derive_task_id(name, tag))
+        if current is not None and (not passed or current.signed.manifest.kind == "tree"):
+            return KnownPath(path, tag, name, current, passed)
+        passed.append((name, current))
+    return KnownPath(path, tag, path, None, passed)
 
 
 @dataclass
@@ -18,36 +50,26 @@ class LeasedNames:
 
     holder: LeaseHolder
     catalog: Catalog
-    metrics: Metrics
 
-    def find(self, path: str, parents: Sequence[str], tag: str) -> Reference | None:
-        """Return what a quorum would say that `path` means, or None if it has to be asked.
-
-        That is the name itself, or else the first directory among `parents`. Each call counts
-        towards a lease, so make one for each read.
-        """
-        passed: list[tuple[str, Reference | None]] = []
-        for name in (path, *parents):
-            current = self.catalog.find_current(derive_task_id(name, tag))
-            if current is not None and not passed:
-                self.holder.count_read((path, *list_parent_names(path)))
-                break
-            if current is not None and current.signed.manifest.kind == "tree":
-                self.holder.count_read((name,))  # Only its own lease can be vacant.
-                break
-            passed.append((name, current))
+    def count_read(self, known: KnownPath) -> None:
+        """Count one read towards the leases that could cover it."""
+        if known.is_name:
+            self.holder.count_read((known.path, *list_parent_names(known.path)))
+        elif known.is_in_directory:
+            self.holder.count_read((known.name,))  # Only its own lease can be vacant.
         else:
-            self.holder.count_read(list_parent_names(path))
-            return None
-        if not self._is_current(name, tag, current):
-            return None
-        is_vacant = bool(passed) and self.holder.is_vacant(name)
-        for longer, known in passed:
-            is_known_absent = is_vacant and known is None
-            if not (is_known_absent or self._is_current(longer, tag, known)):
-                return None
-        self.metrics.leased_lookups.inc()
-        return current
+            self.holder.count_read(list_parent_names(known.path))
+
+    def is_leased(self, known: KnownPath) -> bool:
+        """Return whether leases vouch that a quorum would say the same as `known`."""
+        if not self._is_current(known.name, known.tag, known.reference):
+            return False
+        is_vacant = known.is_in_directory and self.holder.is_vacant(known.name)
+        for longer, reference in known.passed:
+            is_known_absent = is_vacant and reference is None
+            if not (is_known_absent or self._is_current(longer, known.tag, reference)):
+                return False
+        return True
 
     def _is_current(self, name: str, tag: str, reference: Reference | None) -> bool:
         if reference is None:

@@ -383,6 +383,9 @@ def test_inline_content_is_rejected_when_it_has_digest_but_not_root_of_manifest(
         node = world.node("n0")
         forged = forge_manifest(world.machines["n0"], OTHER_CONTENT)
         entry = InlineContentEntry(blob_id=forged.blob_id, data=CONTENT, holders=())
-        assert node.services.resolver.inline.verify_entry(forged, node.node_id, entry) is None
+        assert (
+            node.services.resolver.prefetcher.inline.verify_entry(forged, node.node_id, entry)
+            is None
+        )
 
     run_in_cluster(test, nodes=1)
