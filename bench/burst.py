@@ -11,7 +11,7 @@ from statistics import median
 from bench.nodes import run_node_pair
 from bench.report import BenchmarkParams, Figure, Report
 from gossipcache import Cache
-from gossipcache.system.daemonize import raise_open_file_limit
+from gossipcache.system.resource_limits import raise_open_file_limit
 
 CALL_COUNT = 1000
 FEW_CALLERS, MANY_CALLERS = 16, 900

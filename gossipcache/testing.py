@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from gossipcache.client.autostart import build_python_path, freeze_gc_after_imports
+from gossipcache.client.launch.environment import build_python_path
 from gossipcache.client.library.cache import Cache
 from gossipcache.errors import GossipcacheError, NodeUnreachable
 from gossipcache.home.directory import Home
@@ -23,6 +23,7 @@ from gossipcache.home.node_lock import read_running_node
 from gossipcache.model.results import NodeStatus
 from gossipcache.requests import MembersRequest, RingRequest, StatusRequest
 from gossipcache.system.fork_safety import close_in_forked_children, fork_lock
+from gossipcache.system.gc_freeze import freeze_gc_after_imports
 
 __all__ = ["LocalNode", "cluster"]
 

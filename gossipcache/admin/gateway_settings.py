@@ -7,7 +7,8 @@ from importlib.util import find_spec
 
 from gossipcache.admin.local_home import LocalHome
 from gossipcache.admin.membership import can_bind
-from gossipcache.client.autostart import fetch_running_settings, read_settings
+from gossipcache.admin.running_settings import fetch_running_settings
+from gossipcache.home.config_file import read_settings
 from gossipcache.home.directory import Home, SettingValues
 from gossipcache.model.ids import parse_address
 

@@ -13,8 +13,8 @@ from contextlib import aclosing, asynccontextmanager, suppress
 import trio
 
 from gossipcache.admin.membership import DEFAULT_PORT, choose_listen_host
-from gossipcache.client.autostart import read_settings
 from gossipcache.errors import NodeUnreachable
+from gossipcache.home.config_file import read_settings
 from gossipcache.home.directory import Home
 from gossipcache.model.ids import MAX_MEMBER_ADDRESSES, Address, parse_address
 from gossipcache.ssh.messages.add import Dial

@@ -21,7 +21,6 @@ import click
 
 from gossipcache.cli.options import GlobalOptions, format_examples, global_options, request_options
 from gossipcache.cli.output import adapt_to_shell, format_record_health
-from gossipcache.client.autostart import read_settings
 from gossipcache.client.commands.maintenance import find_outdated_node
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import (
@@ -31,6 +30,7 @@ from gossipcache.errors import (
     explain_process_limits,
     normalize_error,
 )
+from gossipcache.home.config_file import read_settings
 from gossipcache.home.directory import Home
 from gossipcache.home.identity import ensure_node_key_seed, read_credentials
 from gossipcache.home.settings import check_network_settings

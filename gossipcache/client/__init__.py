@@ -7,5 +7,6 @@ Each package imports only those below it:
 - `commands`: the client side of each command, which the CLI shares with the library.
 - `checkouts`: the read-only copies that `Cache.get` returns.
 - `autostart`: finding the node, or starting it.
+- `launch`: the ways to start its process: as a child, through systemd, or at boot.
 - `transport`: requests to the node, over its Unix socket.
 """

@@ -1,10 +1,10 @@
-"""The entry point of the background node that `client.autostart` or systemd launches."""
+"""The entry point of the background node that `client.launch.spawn` or systemd starts."""
 
 import sys
 
-from gossipcache.client.autostart import freeze_gc_after_imports
+from gossipcache.system.gc_freeze import freeze_gc_after_imports
 
 if __name__ == "__main__":
     with freeze_gc_after_imports():
-        from gossipcache.daemon.process import main
+        from gossipcache.daemon.background import main
     sys.exit(main())

@@ -20,13 +20,13 @@ import trio
 
 from gossipcache.auth.credentials import Credentials
 from gossipcache.auth.trust import LOOPBACK_CLUSTER
-from gossipcache.client.autostart import read_settings
 from gossipcache.client.checkouts.cache import CheckoutCache, list_task_ids
 from gossipcache.client.library.arguments import AnyPath
 from gossipcache.daemon.listeners import ControlServer
 from gossipcache.dht.records.wal import format_journal_name
 from gossipcache.errors import GossipcacheError, NotPermitted, UsageError, from_os_error
 from gossipcache.home.autostart_block import block_autostart
+from gossipcache.home.config_file import read_settings
 from gossipcache.home.default_home import resolve_home
 from gossipcache.home.directory import Home
 from gossipcache.home.identity import ensure_node_key_seed, read_credentials

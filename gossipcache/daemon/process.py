@@ -1,19 +1,17 @@
 """The lifecycle of the daemon process: locking, startup, signals and shutdown.
 
-`python -m gossipcache.daemon` calls `main`, and `gossipcache node run` calls `run_foreground`.
+`background` calls `run_daemon`, and `gossipcache node run` calls `run_foreground`.
 """
 
 from __future__ import annotations
 
 import ctypes
 import gc
-import json
 import logging
 import math
 import os
 import signal
 import socket
-import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
@@ -23,32 +21,19 @@ from zlib import crc32
 
 import trio
 
-from gossipcache.client.autostart import StartupPipe, open_log, read_settings
 from gossipcache.client.transport.api import ControlClient
-from gossipcache.client.user_service import NO_RESTART_STATUS, UserService
 from gossipcache.daemon.embedded import prepare_home, running_node
 from gossipcache.daemon.listeners import ControlServer, serve_gateway
-from gossipcache.daemon.log import (
-    STDERR,
-    STDOUT,
-    LineWriter,
-    configure_logging,
-    flush_log,
-    quote_logfmt,
-)
-from gossipcache.errors import GossipcacheError, HomeInUse, make_thread_limit_error
-from gossipcache.home.autostart_block import (
-    allow_autostart,
-    block_autostart,
-    find_autostart_obstacle,
-)
+from gossipcache.daemon.log import STDOUT, LineWriter, configure_logging, flush_log, quote_logfmt
+from gossipcache.errors import GossipcacheError, HomeInUse
+from gossipcache.home.autostart_block import allow_autostart, block_autostart
+from gossipcache.home.config_file import read_settings
 from gossipcache.home.directory import Home, SettingValues
 from gossipcache.home.node_lock import (
     RunMode,
     RunningNode,
     check_not_used_by_other_host,
     find_running_node,
-    is_locked,
     lock_node,
     wait_until_unlocked,
     write_running_node,
@@ -56,11 +41,10 @@ from gossipcache.home.node_lock import (
 from gossipcache.home.settings import Settings
 from gossipcache.node.node import Node
 from gossipcache.requests import StopRequest
-from gossipcache.system.bug_report import convert_exception
 from gossipcache.system.build import compute_build_id, protect_copy
 from gossipcache.system.concurrency import run_and_log_errors, supervise, unwrap_single_error
-from gossipcache.system.daemonize import detach, find_low_hard_limits, raise_open_file_limit
 from gossipcache.system.paths import is_present
+from gossipcache.system.resource_limits import find_low_hard_limits, raise_open_file_limit
 
 FORCE_EXIT_TIMEOUT_S = 4.5
 """Force an exit if a graceful shutdown takes longer than this. The store is crash-safe."""
@@ -95,7 +79,7 @@ ReadyCallback = Callable[[str], None]
 
 def run_foreground(home: Home, flags: SettingValues) -> None:
     """Run a node until it is stopped, printing its ready line to stdout."""
-    settings = _load_settings_and_configure_logging(home, flags)
+    settings = load_settings_and_configure_logging(home, flags)
     stdout = LineWriter(STDOUT)
 
     try:
@@ -113,7 +97,7 @@ def _notify_systemd() -> None:
             manager.send(b"READY=1")
 
 
-def _load_settings_and_configure_logging(
+def load_settings_and_configure_logging(
     home: Home, flags: SettingValues, log_path: Path | None = None
 ) -> Settings:
     """Load the settings and set up logging.
@@ -314,55 +298,3 @@ def _format_ready_line(**fields: object) -> str:
     """Format the line `ready node=... listen=... control=...`, which scripts parse."""
     pairs = [f"{name}={quote_logfmt(value)}" for name, value in fields.items() if value is not None]
     return " ".join(("ready", *pairs))
-
-
-def main() -> int:
-    """Run a background node, and return the exit code.
-
-    The arguments are a JSON object from `client.autostart`, or `service HOME` from systemd.
-    """
-    if sys.argv[1] == "service":
-        return _run_service(Home(Path(sys.argv[2])))
-    launch_args = json.loads(sys.argv[1])
-    startup_pipe = StartupPipe(launch_args["report_fd"])
-    try:
-        detach()
-    except BlockingIOError:  # See EAGAIN in fork(2).
-        startup_pipe.report_error(make_thread_limit_error())
-        return 1
-    home = Home(Path(launch_args["home"]))
-    return _run_background(home, launch_args["flags"], launch_args["mode"], startup_pipe)
-
-
-def _run_service(home: Home) -> int:
-    """Run the node of a systemd user unit. systemd restarts it after any other failure."""
-    request = UserService(home).take_flags()
-    if request is None:
-        if not home.key_path.exists():  # Its disk may be mounted later.
-            print(f"cannot start the node: {home.path} is missing or empty", file=sys.stderr)
-            return 1
-        obstacle = "another one is running" if is_locked(home) else find_autostart_obstacle(home)
-        if obstacle:
-            print(f"not starting the node, because {obstacle}", file=sys.stderr)
-            return NO_RESTART_STATUS
-    flags, report_fd = request or ({}, None)
-    with open_log(home) as log:
-        os.dup2(log, STDERR)
-    return _run_background(home, flags, "background", StartupPipe(report_fd))
-
-
-def _run_background(
-    home: Home, flags: SettingValues, mode: RunMode, startup_pipe: StartupPipe
-) -> int:
-    try:
-        settings = _load_settings_and_configure_logging(home, flags, home.log_path)
-        run_daemon(home, settings, mode, startup_pipe.report_ready)
-    except GossipcacheError as error:
-        _log.error(error.message)
-        startup_pipe.report_error(error)
-        return error.exit_code
-    except BaseException as error:
-        _log.critical("node crashed", exc_info=error)
-        startup_pipe.report_error(convert_exception(error))
-        return 1
-    return 0

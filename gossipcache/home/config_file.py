@@ -1,4 +1,4 @@
-"""Edit `config.toml`, the only place where settings persist."""
+"""Read and edit `config.toml`, the only place where settings persist."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from typing import Any
 
 from gossipcache.errors import NotPermitted, UsageError
 from gossipcache.home.command_locks import lock_config
-from gossipcache.home.directory import Home
+from gossipcache.home.directory import Home, SettingValues
 from gossipcache.home.private_files import write_private_file
-from gossipcache.home.settings import load_settings, parse_config, to_toml_value
+from gossipcache.home.settings import Settings, load_settings, parse_config, to_toml_value
 from gossipcache.system.paths import is_present, resolve_symlinks
 
 
@@ -90,3 +90,8 @@ def _replace_file(path: Path, text: str) -> None:
     write_private_file(target, text.encode())
     if mode is not None and mode != stat.S_IMODE(target.stat().st_mode):
         target.chmod(mode)
+
+
+def read_settings(home: Home, flags: SettingValues) -> Settings:
+    """Load the settings of `home` from `flags`, the environment and `config.toml`."""
+    return load_settings(flags, os.environ, read_config_text(home), str(home.config_path))

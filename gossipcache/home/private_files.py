@@ -6,7 +6,8 @@ import errno
 import json
 import os
 import shlex
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -185,3 +186,18 @@ def read_json_object(path: Path) -> dict[str, Any]:
 
 def write_json_object(path: Path, fields: dict[str, Any]) -> None:
     write_private_file(path, json.dumps(fields).encode())
+
+
+@contextmanager
+def open_log(path: Path) -> Iterator[int]:
+    """Open a log for appending, or /dev/null if its disk is read-only."""
+    try:
+        descriptor = open_private_file(path, os.O_WRONLY | os.O_APPEND)
+    except OSError as error:
+        if error.errno != errno.EROFS:
+            raise
+        descriptor = os.open(os.devnull, os.O_WRONLY)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)

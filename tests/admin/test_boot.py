@@ -11,8 +11,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from gossipcache.admin.boot import BootEntry
 from gossipcache.admin.lifecycle import stop_node
+from gossipcache.client.launch.boot import BootEntry
 from gossipcache.errors import GossipcacheError, NotFound
 from gossipcache.home.directory import Home
 from gossipcache.home.node_lock import find_running_node, is_locked
@@ -82,7 +82,9 @@ def test_entry_uses_cron_when_hosts_share_the_units(
     home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     install_script("loginctl", "exit 0")
-    monkeypatch.setattr("gossipcache.admin.boot.is_on_network_file_system", lambda _path: True)
+    monkeypatch.setattr(
+        "gossipcache.client.launch.boot.is_on_network_file_system", lambda _path: True
+    )
     assert BootEntry(home).install() == "cron"
 
 

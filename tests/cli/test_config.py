@@ -8,8 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from gossipcache.client.autostart import read_settings
-from gossipcache.home.config_file import update_config
+from gossipcache.home.config_file import read_settings, update_config
 from gossipcache.home.directory import Home
 from tests.cli.conftest import RunCli
 from tests.embedded import EmbeddedDaemon

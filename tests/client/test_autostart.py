@@ -17,6 +17,6 @@ def test_start_failure_reports_last_log_line(
 ) -> None:
     home = Home(tmp_path)
     home.log_path.write_text("of an earlier node\n")
-    monkeypatch.setattr("gossipcache.client.autostart.json.dumps", lambda _order: "no JSON")
+    monkeypatch.setattr("gossipcache.client.launch.spawn.json.dumps", lambda _order: "no JSON")
     with pytest.raises(GossipcacheError, match="JSONDecodeError"):
         autostart.start_background_node(home, "auto", {})

@@ -14,11 +14,11 @@ import pytest
 import trio
 
 from gossipcache import Cache, open_node
-from gossipcache.client.autostart import read_settings
 from gossipcache.client.library.arguments import Importable
 from gossipcache.daemon.embedded import running_node
 from gossipcache.daemon.listeners import ControlServer
 from gossipcache.errors import HomeInUse, NodeUnreachable, NotPermitted, PartialFailure, UsageError
+from gossipcache.home.config_file import read_settings
 from gossipcache.home.directory import Home
 from gossipcache.home.identity import ensure_node_key_seed, write_credentials
 from gossipcache.home.saved_addresses import read_invite_hosts, write_invite_hosts

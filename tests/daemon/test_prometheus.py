@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 import trio
 
-from gossipcache.client.autostart import read_settings
 from gossipcache.daemon.embedded import running_node
 from gossipcache.daemon.listeners import ControlServer
+from gossipcache.home.config_file import read_settings
 from gossipcache.home.directory import Home
 from gossipcache.model.ids import Address
 from gossipcache.system.metrics import Metrics

@@ -15,8 +15,8 @@ from gossipcache import Cache
 from gossipcache.cli.app import main
 from gossipcache.cli.node import restart_command, start_command
 from gossipcache.cli.options import global_options
-from gossipcache.client.autostart import read_settings
 from gossipcache.client.transport.api import ControlClient
+from gossipcache.home.config_file import read_settings
 from gossipcache.home.directory import Home
 from gossipcache.home.node_lock import parse_ready_line, read_running_node
 from tests.control import call_api

@@ -26,7 +26,7 @@ from gossipcache.client.commands.export.ranges import measure_free_bytes
 from gossipcache.home.directory import Home
 from gossipcache.home.node_lock import read_running_node
 from gossipcache.requests import DeleteRequest, ResolveRequest, StatusRequest, TaskQuery
-from gossipcache.system.daemonize import raise_open_file_limit
+from gossipcache.system.resource_limits import raise_open_file_limit
 from gossipcache.testing import LocalNode, cluster
 from tests.control import call_api
 from tests.e2e.cluster import THROTTLED_RATE, BackgroundCall, wait_until

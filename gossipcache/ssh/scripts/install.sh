@@ -19,7 +19,7 @@ no_space=103
 modules=gossipcache.sending.host.receiver,gossipcache.system.zstandard
 modules=$modules,gossipcache.protocol.signing,ssl,cryptography.x509
 if [ "$kind" != runtime ]; then
-    modules=$modules,numpy,gossipcache.daemon.process
+    modules=$modules,numpy,gossipcache.daemon.background
 fi
 
 fail() {

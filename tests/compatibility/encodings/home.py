@@ -20,8 +20,8 @@ from gossipcache.client.checkouts.repair import (
     _load_records,
     _save_records,
 )
+from gossipcache.client.launch.user_service import UserService
 from gossipcache.client.transport.deadline import Deadline
-from gossipcache.client.user_service import UserService
 from gossipcache.daemon.token_file import parse_token_file
 from gossipcache.dht.membership.member import SavedMember, SavedMembers
 from gossipcache.dht.membership.snapshot import MemberSnapshot

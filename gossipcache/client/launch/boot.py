@@ -1,6 +1,6 @@
 """Start a node at boot without root, from a systemd user unit or else from the user's crontab.
 
-systemd also supervises the node; see `client.user_service`. cron starts it once.
+systemd also supervises the node; see `user_service`. cron starts it once.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import os
 import shlex
 import sys
 
-from gossipcache.client.user_service import UserService, run_system_command
+from gossipcache.client.launch.user_service import UserService, run_system_command
 from gossipcache.errors import GossipcacheError
 from gossipcache.home.directory import Home
 from gossipcache.home.host import is_on_network_file_system

@@ -1,15 +1,9 @@
-"""Detach a background node from its caller and reset inherited process attributes.
-
-The command that starts the node may run with tight resource limits or at idle priority, but the
-node outlives it and serves other programs. `gossipcache.client.autostart` takes care of the
-environment, the working directory and file descriptors.
-"""
+"""The resource limits that a node needs, which its process may not have inherited."""
 
 from __future__ import annotations
 
 import os
 import resource
-import signal
 import threading
 from contextlib import suppress
 
@@ -29,33 +23,14 @@ _RESOURCE_LIMITS = {
     "RLIMIT_STACK": (THREAD_STACK_BYTES, 2**20),
 }
 """The (desired, minimum) values of each resource limit."""
-_SIGNALS_IGNORED_BY_PYTHON = frozenset((signal.SIGPIPE, signal.SIGXFSZ))
 
 
-def detach() -> None:
-    """Reset inherited process attributes where permitted, then fork into a new session.
-
-    The parent exits immediately, so the caller never has to wait for the node to exit.
-    """
+def reset_resource_limits() -> None:
+    """Replace the inherited limits with those that suit a node, as far as permitted."""
     for name, (desired, _) in _RESOURCE_LIMITS.items():
         _set_resource_limit(getattr(resource, name), desired)
     _set_resource_limit(resource.RLIMIT_CORE, 0)  # A core dump would contain private keys.
     threading.stack_size(THREAD_STACK_BYTES)
-    for number in signal.valid_signals() - _SIGNALS_IGNORED_BY_PYTHON:
-        if signal.getsignal(number) is signal.SIG_IGN:
-            signal.signal(number, signal.SIG_DFL)
-    signal.pthread_sigmask(signal.SIG_SETMASK, ())
-    with suppress(OSError):
-        os.sched_setaffinity(0, range(os.sysconf("SC_NPROCESSORS_CONF")))
-    with suppress(OSError):
-        os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
-    with suppress(OSError):
-        os.setpriority(os.PRIO_PROCESS, 0, 0)
-    with suppress(OSError), open("/proc/self/oom_score_adj", "w") as file:
-        file.write("0")
-    if os.fork():
-        os._exit(0)
-    os.setsid()
 
 
 def raise_open_file_limit() -> None:
