@@ -18,6 +18,7 @@ from math import inf
 
 from msgspec.structs import replace
 
+from gossipcache.model.backoff import Backoff
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.protocol.codec import take_response_page
 from gossipcache.protocol.messages.schedule import (
@@ -50,11 +51,8 @@ CHANGE_NOTICE_TTL_S = 60.0
 REBALANCE_BATCH_SIZE = 2000
 """How many tasks to reassign to new replicas at a time after a ring change."""
 REBALANCE_INTERVAL_S = 0.02
-INITIAL_BACKOFF_S = 0.25
-MAX_BACKOFF_S = 30.0
-INITIAL_REJECTION_BACKOFF_S = 1.0
-MAX_REJECTION_BACKOFF_S = 60.0
-_MAX_BACKOFF_EXPONENT = 10
+REQUEST_BACKOFF = Backoff(first_s=0.25, longest_s=30.0)
+REJECTION_BACKOFF = Backoff(first_s=1.0, longest_s=60.0)
 _ENTRY_OVERHEAD_BYTES = 22
 """An upper bound on the encoded size of an `AnnouncedTask` without its IDs."""
 
@@ -469,9 +467,7 @@ class AnnounceQueue:
 
     def back_off(self, now: float, jitter: float) -> None:
         """Delay the next request with exponential backoff. `jitter` is a factor close to 1."""
-        delay = min(
-            MAX_BACKOFF_S, INITIAL_BACKOFF_S * 2 ** min(self.failures, _MAX_BACKOFF_EXPONENT)
-        )
+        delay = REQUEST_BACKOFF.compute_delay_s(self.failures)
         self.failures += 1
         self.retry_at = now + delay * jitter
 
@@ -479,10 +475,7 @@ class AnnounceQueue:
         """Schedule a rejected task to be announced again, with exponential backoff."""
         rejections = self.rejections.get(task_id, 0)
         self.rejections[task_id] = rejections + 1
-        delay = min(
-            MAX_REJECTION_BACKOFF_S,
-            INITIAL_REJECTION_BACKOFF_S * 2 ** min(rejections, _MAX_BACKOFF_EXPONENT),
-        )
+        delay = REJECTION_BACKOFF.compute_delay_s(rejections)
         self.schedule_task(task_id, now + delay * jitter)
 
     @property

@@ -18,6 +18,7 @@ from math import inf
 from typing import Any, Literal, NamedTuple, TypeVar
 
 from gossipcache.errors import Busy, ProtocolError
+from gossipcache.model.backoff import Backoff
 from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.protocol.bitmap import full_bitmap, runs_to_bitmap
 from gossipcache.protocol.codec import encode_unchecked, take_response_page
@@ -47,8 +48,7 @@ from gossipcache.schedule.session import MIN_REPORT_INTERVAL_S
 from gossipcache.schedule.swarm_state import ChildSession, ClusterState, SwarmKey, TaskSwarm
 
 REASSIGN_INTERVAL_S = 1.0
-INITIAL_PARENT_BAN_S = 5.0
-MAX_PARENT_BAN_S = 300.0
+PARENT_BAN_BACKOFF = Backoff(first_s=5.0, longest_s=300.0)
 STALL_TIMEOUT_S = 300.0
 """An upper bound on the time to download one piece, even on the slowest supported link."""
 PARENTS_KEPT_ON_STALL = 2
@@ -424,10 +424,8 @@ class Scheduler:
     def _ban_failed_parent(self, child: ChildSession, parent: NodeId, now: float) -> None:
         self._assigner.scores.record_failure(parent, child.node_id, now)
         ban = child.banned.get(parent)
-        duration_s = (
-            INITIAL_PARENT_BAN_S if ban is None else min(MAX_PARENT_BAN_S, 2 * ban.duration_s)
-        )
-        child.ban(parent, now, duration_s)
+        previous_s = 0.0 if ban is None else ban.duration_s
+        child.ban(parent, now, PARENT_BAN_BACKOFF.compute_next_delay_s(previous_s))
         self.decisions.append(Decision("parent banned", child, (parent,), "parent_failed"))
 
     def _ban_stalled_parents(self, child: ChildSession, now: float) -> None:

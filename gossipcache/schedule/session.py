@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Literal
 
+from gossipcache.model.backoff import Backoff
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.protocol.bitmap import (
@@ -44,9 +45,8 @@ MIN_REPORT_INTERVAL_S = 0.25
 """Minimum interval between the progress reports of a download."""
 FIRST_ATTEMPT_TIMEOUT_S = 0.5
 """A short timeout for the first attempt, so that a hung replica does not delay failover."""
-INITIAL_BACKOFF_S = 0.25
-"""Delay before retrying a replica that failed. It doubles with each failure."""
-MAX_BACKOFF_S = 10.0
+REPLICA_BACKOFF = Backoff(first_s=0.25, longest_s=10.0, jitter=(0.75, 1.25))
+"""The delay before retrying a replica that failed."""
 
 ReplicaRole = Literal["owner", "redirect", "fallback"]
 """Why a replica was chosen.
@@ -69,10 +69,9 @@ class SendSessionRequest:
 
 
 @dataclass(slots=True)
-class _Backoff:
+class _ReplicaBackoff:
     until: float
-    delay_s: float
-    """The length of this backoff before jitter."""
+    failures: int
 
 
 @dataclass(slots=True)
@@ -115,7 +114,7 @@ class SessionState:
         self._proposed: _Registration | None = None
         """The registration that is in flight."""
         self._redirects: tuple[NodeId, ...] = ()
-        self._backoffs: dict[NodeId, _Backoff] = {}
+        self._backoffs: dict[NodeId, _ReplicaBackoff] = {}
         self._in_flight: SendSessionRequest | None = None
         self._last_response_at = -inf
         self._select_replica_at = -inf
@@ -276,10 +275,9 @@ class SessionState:
     def _back_off(self, replica: NodeId, now: float) -> None:
         """Stop using `replica`, and apply exponential backoff with jitter before retrying it."""
         backoff = self._backoffs.get(replica)
-        doubled_s = 0.0 if backoff is None else min(MAX_BACKOFF_S, 2 * backoff.delay_s)
-        delay_s = max(INITIAL_BACKOFF_S, doubled_s)
-        until = now + delay_s * (0.75 + 0.5 * self._rng.random())
-        self._backoffs[replica] = _Backoff(until, delay_s)
+        failures = 0 if backoff is None else backoff.failures
+        until = now + REPLICA_BACKOFF.draw_delay_s(failures, self._rng)
+        self._backoffs[replica] = _ReplicaBackoff(until, failures + 1)
         self._abandon_replica(replica)
 
     def _abandon_replica(self, replica: NodeId) -> None:

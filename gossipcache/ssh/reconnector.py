@@ -7,12 +7,12 @@ from collections.abc import Callable
 import trio
 
 from gossipcache.errors import GossipcacheError, NodeUnreachable, TimedOut
+from gossipcache.model.backoff import Backoff
 from gossipcache.ssh.connection import START_TIMEOUT_S, LoginRefused, ProxyClosed
 from gossipcache.ssh.launcher import SshOptions
 
 OUTAGE_TIMEOUT_S = 300.0
-MIN_DELAY_S = 1.0
-MAX_DELAY_S = 8.0
+LOGIN_BACKOFF = Backoff(first_s=1.0, longest_s=8.0)
 """Firewalls such as ufw's block an address that connects six times in 30 seconds."""
 
 
@@ -31,14 +31,14 @@ class Reconnector:
         self._peak_bytes = 0
         self._waited_s = 0.0
         self._counted_until = trio.current_time()
-        self._delay_s = MIN_DELAY_S
+        self._attempt = 0
         self._first_error: GossipcacheError | None = None
 
     def record_progress(self, done_bytes: int) -> None:
         """Start afresh if the transfer has got further than ever. A rerun starts counting at 0."""
         if done_bytes > self._peak_bytes:
             self._peak_bytes = done_bytes
-            self._waited_s, self._delay_s = 0.0, MIN_DELAY_S
+            self._waited_s, self._attempt = 0.0, 0
             self._counted_until = trio.current_time()
             self._first_error = None
 
@@ -57,7 +57,7 @@ class Reconnector:
         """Sleep until the next login is due. Raises `TimedOut` once the outage is too long."""
         now = trio.current_time()
         # No failing login takes longer. The rest went into hashing or syncing, on a working link.
-        self._waited_s += min(now - self._counted_until, START_TIMEOUT_S + MAX_DELAY_S)
+        self._waited_s += min(now - self._counted_until, START_TIMEOUT_S + LOGIN_BACKOFF.longest_s)
         self._counted_until = now
         first = self._first_error or error  # The later ones may be only its consequences.
         if self._waited_s >= self._timeout_s:
@@ -67,5 +67,6 @@ class Reconnector:
             self._first_error = error
             cause = error.message.rstrip(".")
             self._warn(f"{self._name}: {cause}; reconnecting for up to {self._timeout_s:g} s")
-        await trio.sleep(min(self._delay_s, self._timeout_s - self._waited_s))
-        self._delay_s = min(2 * self._delay_s, MAX_DELAY_S)
+        delay_s = LOGIN_BACKOFF.compute_delay_s(self._attempt)
+        await trio.sleep(min(delay_s, self._timeout_s - self._waited_s))
+        self._attempt += 1

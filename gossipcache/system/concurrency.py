@@ -26,13 +26,13 @@ from gossipcache.errors import (
     is_thread_limit,
     normalize_error,
 )
+from gossipcache.model.backoff import Backoff
 from gossipcache.system.bug_report import convert_exception
 
 if TYPE_CHECKING:  # Clients use this module too, and must not load `prometheus_client`.
     from gossipcache.system.metrics import Metrics
 
-INITIAL_RESTART_DELAY_S = 1.0
-MAX_RESTART_DELAY_S = 60.0
+RESTART_BACKOFF = Backoff(first_s=1.0, longest_s=60.0)
 _log = logging.getLogger(__name__)
 R = TypeVar("R")
 T = TypeVar("T")
@@ -50,16 +50,16 @@ async def supervise(
     The loop's local variables are lost on a restart. Exceptions listed in `fatal` propagate and
     stop the node.
     """
-    delay_s = INITIAL_RESTART_DELAY_S
+    attempt = 0
     while True:
         started_at = trio.current_time()
         with log_errors(metrics, description, fatal):
             await loop()
             return
-        if trio.current_time() - started_at > MAX_RESTART_DELAY_S:
-            delay_s = INITIAL_RESTART_DELAY_S
-        await trio.sleep(delay_s)
-        delay_s = min(2 * delay_s, MAX_RESTART_DELAY_S)
+        if trio.current_time() - started_at > RESTART_BACKOFF.longest_s:
+            attempt = 0
+        await trio.sleep(RESTART_BACKOFF.compute_delay_s(attempt))
+        attempt += 1
 
 
 async def run_and_log_errors(

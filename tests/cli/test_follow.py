@@ -12,6 +12,7 @@ import pytest
 
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import Conflict, Interrupted, NodeUnreachable, PartialFailure, UsageError
+from gossipcache.model.backoff import Backoff
 from gossipcache.model.results import EntryVersion
 from gossipcache.system.disk import OsDirHandle
 from tests.cli.conftest import RunCli
@@ -55,7 +56,7 @@ def test_follow_does_not_retry_when_output_was_put_back(
 
     daemon.cache.import_bytes(b"data", "x")
     monkeypatch.setattr("gossipcache.cli.follow.export", put_back_and_fail)
-    monkeypatch.setattr("gossipcache.cli.follow.INITIAL_BACKOFF_S", 0)
+    monkeypatch.setattr("gossipcache.cli.follow.RETRY_BACKOFF", Backoff(0.0, 0.0))
     assert run("follow", "x", str(output)).code == Conflict.exit_code
 
 

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from gossipcache.schedule.scheduler import INITIAL_PARENT_BAN_S
+from gossipcache.schedule.scheduler import PARENT_BAN_BACKOFF
 from tests.failing_calls.disk import (
     DENIED_ONCE,
     EIO_ONCE,
@@ -167,7 +167,7 @@ NODE_ROWS = (
         "node-serves",
         # A holder whose read fails within a piece can only close the connection. The reader learns
         # why when it connects again, so it needs time to outlast the ban.
-        f"--home {{peer}} export new out --timeout {INITIAL_PARENT_BAN_S + 4:g}s",
+        f"--home {{peer}} export new out --timeout {PARENT_BAN_BACKOFF.first_s + 4:g}s",
         disks=["node"],
     ),
 )

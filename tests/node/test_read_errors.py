@@ -7,7 +7,7 @@ import trio
 
 from gossipcache.errors import NotPermitted
 from gossipcache.model.results import VerifyResult
-from gossipcache.node.commands.maintenance import MAX_RETRY_DELAY_S
+from gossipcache.node.commands.maintenance import RETRY_BACKOFF
 from gossipcache.requests import PinRequest
 from gossipcache.transfer.store.verifier import MAX_READ_ATTEMPTS
 from sim.cluster.cluster import HOME
@@ -97,7 +97,7 @@ def test_bad_sector_is_read_again_only_with_backoff() -> None:
         hits = world.machines["n0"].disk.fault_hits
         hits.clear()
         await trio.sleep(300.0)
-        assert 0 < hits["read_error"] <= MAX_READ_ATTEMPTS * 300.0 / MAX_RETRY_DELAY_S
+        assert 0 < hits["read_error"] <= MAX_READ_ATTEMPTS * 300.0 / RETRY_BACKOFF.longest_s
         assert get_stored_blob(world, "n0", "report").verified_at == verified_at
 
     run_in_cluster(test, nodes=1)

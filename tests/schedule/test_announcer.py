@@ -25,12 +25,11 @@ from gossipcache.schedule.announcer import (
     COPY_BATCH_INTERVAL_S,
     HEARTBEAT_GRACE_S,
     HEARTBEAT_INTERVAL_S,
-    INITIAL_BACKOFF_S,
-    MAX_BACKOFF_S,
     MAX_REANNOUNCE_DELAY_S,
-    MAX_REJECTION_BACKOFF_S,
     MAX_UNBATCHED_COPIES,
     REBALANCE_BATCH_SIZE,
+    REJECTION_BACKOFF,
+    REQUEST_BACKOFF,
     AnnounceQueue,
     Announcer,
     AnnouncerEffect,
@@ -491,7 +490,7 @@ def test_entry_backoff_doubles_with_each_rejection() -> None:
         delays.append(queue.due_at[TASK.task_id] - now)
         now = queue.due_at[TASK.task_id]
         queue.mark_due_tasks_ready(now)
-    assert delays == [1, 2, 4, 8, 16, 32, *[MAX_REJECTION_BACKOFF_S] * 6]
+    assert delays == [1, 2, 4, 8, 16, 32, *[REJECTION_BACKOFF.longest_s] * 6]
 
 
 def test_success_resets_backoff() -> None:
@@ -500,10 +499,19 @@ def test_success_resets_backoff() -> None:
     for _ in range(9):
         queue.back_off(0.0, jitter=1.0)
         delays.append(queue.retry_at)
-    assert delays == [INITIAL_BACKOFF_S, 0.5, 1, 2, 4, 8, 16, MAX_BACKOFF_S, MAX_BACKOFF_S]
+    assert delays == [
+        REQUEST_BACKOFF.first_s,
+        0.5,
+        1,
+        2,
+        4,
+        8,
+        16,
+        *[REQUEST_BACKOFF.longest_s] * 2,
+    ]
     queue.record_success()
     queue.back_off(0.0, jitter=1.0)
-    assert queue.retry_at == INITIAL_BACKOFF_S
+    assert queue.retry_at == REQUEST_BACKOFF.first_s
 
 
 def announce_small_copies(harness: AnnouncerHarness, count: int) -> list[SendToReplica]:

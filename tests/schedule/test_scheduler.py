@@ -47,9 +47,9 @@ from gossipcache.schedule.holder_table import (
     SPARE_SAMPLE_SIZE,
 )
 from gossipcache.schedule.scheduler import (
-    MAX_PARENT_BAN_S,
     MAX_PIECES_PER_PEER,
     MAX_TOTAL_PIECES,
+    PARENT_BAN_BACKOFF,
     PARENTS_KEPT_ON_STALL,
     REASSIGN_INTERVAL_S,
     SESSION_OVERHEAD_PIECES,
@@ -894,7 +894,7 @@ class TestSessions:
                 replica.announce(SEED, make_entry(TASK))
                 advance(replica, REASSIGN_INTERVAL_S)
                 durations[-1] += 1
-        assert durations == [5, 10, 20, 40, 80, 160, MAX_PARENT_BAN_S, MAX_PARENT_BAN_S]
+        assert durations == [5, 10, 20, 40, 80, 160, *[PARENT_BAN_BACKOFF.longest_s] * 2]
 
     @pytest.mark.parametrize("failing", [SEED, identity(3)])
     def test_parent_with_failure_report_is_ranked_last(

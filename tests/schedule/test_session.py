@@ -22,9 +22,8 @@ from gossipcache.protocol.swarm import PieceReport
 from gossipcache.schedule.announcer import HEARTBEAT_INTERVAL_S
 from gossipcache.schedule.session import (
     FIRST_ATTEMPT_TIMEOUT_S,
-    INITIAL_BACKOFF_S,
-    MAX_BACKOFF_S,
     MIN_REPORT_INTERVAL_S,
+    REPLICA_BACKOFF,
     SendSessionRequest,
     SessionState,
 )
@@ -174,7 +173,7 @@ def test_session_returns_to_its_owner_after_the_backoff() -> None:
     state = harness.fail_over()
     retry_at = state.next_timeout()
     assert retry_at < math.inf
-    assert retry_at < 2 * INITIAL_BACKOFF_S
+    assert retry_at < 2 * REPLICA_BACKOFF.first_s
     assert harness.expect_request(retry_at).replica == OWNER
     state.on_response(SessionResponse(status="assigned", version=1, parents=(OTHER,)), retry_at)
     assert (state.replica, state.parents) == (OWNER, (OTHER,))
@@ -248,11 +247,11 @@ def test_backoff_grows_to_maximum_and_resets_on_success() -> None:
         return harness.state.next_timeout() - now
 
     delays = [measure_backoff_s(100.0 * number) for number in range(9)]
-    assert delays[4] > 4 * INITIAL_BACKOFF_S
-    assert max(delays) < 1.25 * MAX_BACKOFF_S
+    assert delays[4] > 4 * REPLICA_BACKOFF.first_s
+    assert max(delays) < 1.25 * REPLICA_BACKOFF.longest_s
     assert harness.expect_request(900.0).timeout_s == RPC_TIMEOUT_S
     harness.state.on_response(SessionResponse(status="assigned", version=1), 900.0)
-    assert measure_backoff_s(1000.0) < 2 * INITIAL_BACKOFF_S
+    assert measure_backoff_s(1000.0) < 2 * REPLICA_BACKOFF.first_s
 
 
 def test_failover_resends_pieces_of_lost_report() -> None:
@@ -333,7 +332,7 @@ def test_session_sends_no_more_requests_when_task_is_deleted() -> None:
     harness.expect_request(0.0)
     harness.state.on_response(SessionResponse(status="deleted"), 0.0)
     assert harness.state.is_deleted
-    assert harness.state.next_request(MAX_BACKOFF_S) is None
+    assert harness.state.next_request(REPLICA_BACKOFF.longest_s) is None
 
 
 def test_leave_message_reports_completeness() -> None:

@@ -14,7 +14,7 @@ from trio.testing import MockClock
 
 from gossipcache.errors import Interrupted, NoSpace, NotPermitted, UnsupportedVersion
 from gossipcache.system.concurrency import (
-    MAX_RESTART_DELAY_S,
+    RESTART_BACKOFF,
     BackgroundTasks,
     Future,
     log_errors,
@@ -39,7 +39,7 @@ async def test_supervise_restarts_with_exponential_backoff(
     start = trio.current_time()
     await supervise(metrics, "a loop", loop)
     delays = [later - earlier for earlier, later in pairwise(started_at)]
-    assert delays == [1, 2, 4, 8, 16, 32, MAX_RESTART_DELAY_S, MAX_RESTART_DELAY_S]
+    assert delays == [1, 2, 4, 8, 16, 32, RESTART_BACKOFF.longest_s, RESTART_BACKOFF.longest_s]
     assert started_at[0] == start
     assert metrics.value("background_system_errors") == 8
 
@@ -61,7 +61,7 @@ async def test_supervise_resets_backoff_after_healthy_run(autojump_clock: MockCl
         started_at.append(trio.current_time())
         if len(started_at) == 5:
             return
-        await trio.sleep(2 * MAX_RESTART_DELAY_S if len(started_at) == 4 else 0.0)
+        await trio.sleep(2 * RESTART_BACKOFF.longest_s if len(started_at) == 4 else 0.0)
         ended_at.append(trio.current_time())
         raise NoSpace("full")
 

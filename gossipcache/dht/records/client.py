@@ -29,7 +29,7 @@ from gossipcache.dht.records.acceptor import quorum_size
 from gossipcache.dht.records.clock import ClusterClock, estimate_remote_time
 from gossipcache.dht.records.epoch import get_epoch_counter
 from gossipcache.dht.records.merge import WritePermissions, merge_records
-from gossipcache.dht.records.proposer import compute_backoff_s, make_quorum_timeout_error
+from gossipcache.dht.records.proposer import RETRY_BACKOFF, make_quorum_timeout_error
 from gossipcache.dht.records.reads import (
     Confirmed,
     Degraded,
@@ -741,7 +741,7 @@ class RecordClient:
     # Coordinator selection and hedging
 
     async def _sleep_before_retry(self, attempt: int, deadline: float) -> None:
-        delay_s = compute_backoff_s(attempt, self.env.rng)
+        delay_s = RETRY_BACKOFF.draw_delay_s(attempt, self.env.rng)
         if trio.current_time() + delay_s >= deadline:
             raise make_quorum_timeout_error()
         await trio.sleep(delay_s)
@@ -806,7 +806,7 @@ class RecordClient:
                             nursery.start_soon(send_to, node, request)
                             request = retry_request or request
                             await wait_for_attempt(node, nodes)
-                    await trio.sleep(compute_backoff_s(attempt, self.env.rng))
+                    await trio.sleep(RETRY_BACKOFF.draw_delay_s(attempt, self.env.rng))
         if not outcomes:
             raise make_quorum_timeout_error()
         if isinstance(outcomes[0], GossipcacheError):

@@ -18,6 +18,7 @@ from gossipcache.dht.records.acceptor import (
     quorum_size,
 )
 from gossipcache.errors import GossipcacheError, QuorumLost, TimedOut
+from gossipcache.model.backoff import Backoff
 from gossipcache.model.ids import NodeId, TaskId
 from gossipcache.model.warnings import OFFLINE_CAUSE
 from gossipcache.protocol.codec import Message
@@ -34,7 +35,7 @@ from gossipcache.protocol.messages.paxos import (
 )
 
 MAX_WRITE_ATTEMPTS = 8
-BASE_BACKOFF_S = 0.05
+RETRY_BACKOFF = Backoff(first_s=0.05, longest_s=0.8, jitter=(0.0, 1.0))
 
 ResponsesByNode = dict[NodeId, Message]
 RegisterResults = dict[TaskId, Register | GossipcacheError]
@@ -137,7 +138,7 @@ class Proposer:
             for key in done:
                 del pending[key]
             if not done:
-                await self.transport.sleep(compute_backoff_s(attempt, self.rng))
+                await self.transport.sleep(RETRY_BACKOFF.draw_delay_s(attempt, self.rng))
         return found | dict.fromkeys(pending, make_quorum_timeout_error())
 
     async def repair(self, keys: Iterable[TaskId]) -> set[TaskId]:
@@ -275,11 +276,6 @@ class Proposer:
             self.acceptor.observe_purge(response.forgotten)
         for row in response.answers:
             self._counter = max(self._counter, row.register.promised.counter)
-
-
-def compute_backoff_s(attempt: int, rng: random.Random) -> float:
-    """Return the delay after a failed attempt, counted from 0: exponential, with full jitter."""
-    return BASE_BACKOFF_S * (1 << min(attempt, 4)) * rng.random()
 
 
 def _get_register_results(response: Message) -> tuple[RegisterResult, ...]:

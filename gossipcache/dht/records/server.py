@@ -75,6 +75,7 @@ from gossipcache.errors import (
     NotReady,
     StaleVersion,
 )
+from gossipcache.model.backoff import Backoff
 from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.model.timeouts import LONG_POLL_TIMEOUT_S
 from gossipcache.net.interface import Peer, RpcTransport
@@ -133,8 +134,8 @@ from gossipcache.system.metrics import Metrics
 
 MIN_PAXOS_TIMEOUT_S = 1.0
 """How long one Paxos phase waits for the replicas, unless recent round trips were slow."""
-MIN_RECONFIGURE_INTERVAL_S, MAX_RECONFIGURE_INTERVAL_S = 0.1, 1.0
-"""The backoff range between reconfiguration steps while the ring is unstable."""
+RECONFIGURE_BACKOFF = Backoff(first_s=0.1, longest_s=1.0)
+"""The delay between reconfiguration steps while the ring is unstable."""
 IDLE_RECONFIGURE_INTERVAL_S = 60.0
 REPORT_BATCH_SIZE = 256
 REPAIR_INTERVAL_S = 1.0
@@ -412,11 +413,11 @@ class RecordServer:
         # The leader may already have proposed a ring that includes us, and cannot withdraw it. So
         # our absence from the ring is final only once we have been added and then removed.
         while self.is_active and self._reconfigurer.is_joining:  # noqa: ASYNC110
-            await trio.sleep(MIN_RECONFIGURE_INTERVAL_S)
+            await trio.sleep(RECONFIGURE_BACKOFF.first_s)
         try:
             self.set_leaving(True)
             while self.is_needed:  # noqa: ASYNC110
-                await trio.sleep(MIN_RECONFIGURE_INTERVAL_S)
+                await trio.sleep(RECONFIGURE_BACKOFF.first_s)
         except BaseException:
             self.set_leaving(False)
             raise
@@ -544,7 +545,7 @@ class RecordServer:
         self._wakeup.set()
 
     async def _reconfigure_loop(self) -> None:
-        wait_s, has_caught_up = MIN_RECONFIGURE_INTERVAL_S, False
+        wait_s, has_caught_up = RECONFIGURE_BACKOFF.first_s, False
         reset_count = self.acceptor.reset_count
         epoch, was_degraded = self.acceptor.ring.epoch, False
         self._next_purge_at = trio.current_time() + PURGE_DELAY_S
@@ -578,9 +579,9 @@ class RecordServer:
                 await self._purge_old_records()
                 wait_s = IDLE_RECONFIGURE_INTERVAL_S
             elif self.acceptor.ring != ring or wait_s == IDLE_RECONFIGURE_INTERVAL_S:
-                wait_s = MIN_RECONFIGURE_INTERVAL_S
+                wait_s = RECONFIGURE_BACKOFF.first_s
             else:
-                wait_s = min(2 * wait_s, MAX_RECONFIGURE_INTERVAL_S)
+                wait_s = RECONFIGURE_BACKOFF.compute_next_delay_s(wait_s)
             with trio.move_on_after(wait_s):
                 await wakeup.wait()
 

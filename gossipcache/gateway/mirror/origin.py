@@ -18,6 +18,7 @@ import trio
 from gossipcache.errors import GossipcacheError, NodeUnreachable, RateLimited, UsageError
 from gossipcache.gateway.mirror.redirects import check_redirect
 from gossipcache.httpd.exchange import decode_json, parse_uint
+from gossipcache.model.backoff import Backoff
 
 if TYPE_CHECKING:
     import httpx2
@@ -31,7 +32,7 @@ MAX_REDIRECTS = 10
 MAX_RETRY_AFTER_S = 3600
 MAX_DOWNLOAD_ATTEMPTS = 5
 """A download fails after this many consecutive attempts that each yield less than one chunk."""
-INITIAL_BACKOFF_S = 1.0
+RETRY_BACKOFF = Backoff(first_s=1.0, longest_s=8.0)
 CHUNK_BYTES = 2**20
 CHUNK_TIMEOUT_S = 0.05
 """A slow download yields smaller chunks, at this interval."""
@@ -265,7 +266,8 @@ class OriginClient(ABC):
                 if has_progressed:
                     continue
                 # Back off for longer once giving up would discard received data.
-                await trio.sleep(INITIAL_BACKOFF_S * (2 ** (attempts - 1) if offset > start else 1))
+                attempt = attempts - 1 if offset > start else 0
+                await trio.sleep(RETRY_BACKOFF.compute_delay_s(attempt))
 
     def _check_range_response(
         self, response: httpx2.Response, start: int | None, etag: str | None

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import trio
 
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
-from gossipcache.schedule.session import MAX_BACKOFF_S, SessionState
+from gossipcache.schedule.session import REPLICA_BACKOFF, SessionState
 from sim.cluster.cluster import SimCluster
 
 CHECK_INTERVAL_S = 0.25
@@ -31,7 +31,8 @@ class _Stray:
     def deadline(self) -> float:
         """When it must be back: after a request that fails, a backoff, and one more request."""
         # Each backoff doubles, so the last is no longer than all the time that has gone before.
-        backoff_s = min(MAX_BACKOFF_S, self.calm_since - self.since + 2 * CHECK_INTERVAL_S)
+        elapsed_s = self.calm_since - self.since + 2 * CHECK_INTERVAL_S
+        backoff_s = min(REPLICA_BACKOFF.longest_s, elapsed_s)
         return self.calm_since + MAX_JITTER_FACTOR * backoff_s + 2 * RPC_TIMEOUT_S
 
 

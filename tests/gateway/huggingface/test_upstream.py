@@ -22,6 +22,7 @@ from gossipcache.gateway.huggingface.upstream import UpstreamHub
 from gossipcache.gateway.mirror import origin as origin_module
 from gossipcache.gateway.mirror.origin import MAX_DOWNLOAD_ATTEMPTS
 from gossipcache.gateway.mirror.redirects import check_redirect
+from gossipcache.model.backoff import Backoff
 from gossipcache.testing import cluster
 from tests.fakes.origin import COMMIT, FakeHub
 from tests.gateway.conftest import GatewayClient
@@ -179,7 +180,7 @@ async def download_from_origin(hub: FakeHub, path: str, size: int) -> bytes:
 async def test_download_retries_while_each_attempt_makes_progress(
     hub: FakeHub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(origin_module, "INITIAL_BACKOFF_S", 0.0)
+    monkeypatch.setattr(origin_module, "RETRY_BACKOFF", Backoff(0.0, 0.0))
     monkeypatch.setattr(origin_module, "CHUNK_BYTES", 1000)
     hub.disconnect_after_bytes = 2**20 // 10
     whole = FILES["weights/0.bin"]
@@ -198,7 +199,7 @@ async def test_download_fetches_no_byte_twice_when_origin_cuts_every_response(hu
 async def test_download_stops_retrying_when_origin_sends_short_body(
     hub: FakeHub, monkeypatch: pytest.MonkeyPatch, said: bytes
 ) -> None:
-    monkeypatch.setattr(origin_module, "INITIAL_BACKOFF_S", 0.0)
+    monkeypatch.setattr(origin_module, "RETRY_BACKOFF", Backoff(0.0, 0.0))
     hub.replacement_body = said
     with trio.fail_after(10):
         assert await download_from_origin(hub, "weights/0.bin", 2**20) == said
