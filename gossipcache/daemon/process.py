@@ -204,7 +204,7 @@ async def _serve_until_stopped(
             await nursery.start(control.serve, shared)
             ready = _format_ready_line(
                 node=node.node_id.hex(),
-                name=node.status().name,
+                name=node.services.status.describe_node().name,
                 listen=node.address or "none",
                 control=home.control_path,
                 gateway=gateway_address,

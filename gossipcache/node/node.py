@@ -1,12 +1,7 @@
 """The `Node` class, which is shared by the daemon, embedding applications and the simulator.
 
-Operations that only the daemon needs bypass it: the daemon calls `services` directly. Among them
-are four operations of an export, in `services.updates`:
-
-- `write_outline` describes content, so that a client can compare it with an output.
-- `copy_ranges` copies the ranges that the output lacks.
-- `store_pieces` stores pieces that the output already has.
-- `reclaim_space` evicts for an output on the cache's disk.
+An operation is a method of `Node` if that adds metrics, progress or warnings to it, or if the
+gateways share it with the control API. Any other is called on its service, in `Node.services`.
 """
 
 from __future__ import annotations
@@ -35,7 +30,6 @@ from gossipcache.model.results import (
     DeleteResult,
     DrainResult,
     ImportResult,
-    LimitsInfo,
     PinnedEntry,
     ProgressCallback,
     PushResult,
@@ -51,7 +45,6 @@ from gossipcache.requests import (
     DeleteRequest,
     FetchRequest,
     ImportRequest,
-    LimitsChange,
     PinRequest,
     PushRequest,
 )
@@ -206,8 +199,6 @@ class Node:
     )
     resolve = _delegate(lambda services: services.resolver.resolve_for_later_read)
     open_reader = _delegate(lambda services: services.readers.open_reader)
-    list_tasks = _delegate(lambda services: services.maintenance.list_tasks)
-    gc = _delegate(lambda services: services.sweeper.sweep_and_collect_garbage)
 
     async def import_file(
         self,
@@ -318,25 +309,8 @@ class Node:
             progress, partial(self.services.drainer.drain, force=force, leave=leave)
         )
 
-    def limits(self) -> LimitsInfo:
-        """Return the current transfer limits."""
-        limits = self.services.limits
-        return LimitsInfo(limits.upload.rate, limits.download.rate, limits.slots.capacity)
-
-    def change_limits(self, change: LimitsChange) -> LimitsInfo:
-        """Change the transfer limits until the next restart, and return the new limits."""
-        self.services.limits.update(change)
-        return self.limits()
-
-    # Cluster policy
-
-    revoke = _delegate(lambda services: services.admin.revoke)
-    forget = _delegate(lambda services: services.forgetter.forget)
-
     # Status
 
-    status = _delegate(lambda services: services.status.describe_node)
-    members = _delegate(lambda services: services.status.list_members)
     name_offline_machines = _delegate(lambda services: services.status.name_offline_machines)
 
     async def wait_for_join(self, timeout_s: float) -> bool:

@@ -520,7 +520,7 @@ class SimCluster(Fleet):
         live = {self.node(name).services.node_id for name in running}
         stopped = {machine.identity.node_id for machine in self.machines.values()} - live
         names = [node.hex() for node in sorted(stopped)]
-        await self.run_on_node(running[0], lambda node: node.forget(names))
+        await self.run_on_node(running[0], lambda node: node.services.forgetter.forget(names))
 
     async def wait_converged(self, count: int, within_s: float = 60.0) -> bool:
         """Wait until every running node considers exactly the running nodes alive."""

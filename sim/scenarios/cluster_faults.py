@@ -182,7 +182,9 @@ class _FaultRun:
 
     async def _forget(self, side: list[str], others: list[str]) -> None:
         self._may_change_epoch = True
-        await self._cluster.run_on_node(side[0], lambda node: node.forget(others))
+        await self._cluster.run_on_node(
+            side[0], lambda node: node.services.forgetter.forget(others)
+        )
 
     async def _write(self, side: list[str], *, has_peer: bool) -> None:
         cluster = self._cluster

@@ -322,11 +322,13 @@ async def quota_keeps_last_copy(ctx: ScenarioContext) -> None:
     await cluster.wait_converged(ctx.nodes)
     node = cluster.node(full)
     await cluster.expect_eventually(
-        "the spare copy is evicted", lambda: len(node.list_tasks()) <= 2, within_s=30.0
+        "the spare copy is evicted",
+        lambda: len(node.services.maintenance.list_tasks()) <= 2,
+        within_s=30.0,
     )
     await trio.sleep(20.0)
     # The periodic collection considers only the copies that the schedulers report as spare.
-    await cluster.run_on_node(full, lambda node: node.gc())
+    await cluster.run_on_node(full, lambda node: node.services.sweeper.sweep_and_collect_garbage())
     for cid in ("alone", "shared", "imported"):
         await cluster.export("n2", cid)
 

@@ -74,7 +74,9 @@ async def _run_concurrently(
 
     async def evict(name: str, delay_s: float) -> None:
         await trio.sleep(delay_s)
-        await cluster.run_on_node(name, lambda node: node.gc())
+        await cluster.run_on_node(
+            name, lambda node: node.services.sweeper.sweep_and_collect_garbage()
+        )
 
     async def drain(name: str, delay_s: float) -> None:
         await trio.sleep(delay_s)

@@ -54,7 +54,7 @@ async def peers_join_after_death(ctx: ScenarioContext) -> None:
         await trio.sleep(0.5)
     await cluster.expect_eventually("views converge", cluster.has_converged, within_s=10.0)
     for name in joiners:
-        if victim in {member.name for member in cluster.node(name).members()}:
+        if victim in {member.name for member in cluster.node(name).services.status.list_members()}:
             cluster.report_violation(f"{name} knows {victim}, which died before it joined")
 
 

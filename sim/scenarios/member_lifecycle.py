@@ -191,7 +191,11 @@ async def alternating_reboots(ctx: ScenarioContext) -> None:
         await cluster.wait_converged(2)
 
     def has_all_copies() -> bool:
-        tasks = (task for name in ("n0", "n1") for task in cluster.node(name).list_tasks())
+        tasks = (
+            task
+            for name in ("n0", "n1")
+            for task in cluster.node(name).services.maintenance.list_tasks()
+        )
         return sum(task.complete for task in tasks) == 4
 
     await cluster.expect_eventually("each file has two copies", has_all_copies, within_s=40.0)
@@ -207,7 +211,7 @@ async def _reboot_all_machines(
     await trio.sleep(MIN_WRITE_INTERVAL_S + 1.0)
 
     def count_copies() -> int:
-        return sum(len(cluster.node(name).list_tasks()) for name in names)
+        return sum(len(cluster.node(name).services.maintenance.list_tasks()) for name in names)
 
     async def reboot(name: str) -> None:
         await rng.choice(shutdowns)(name)
@@ -250,10 +254,14 @@ async def clock_off_by_one_month(ctx: ScenarioContext) -> None:
     await cluster.import_content("n1", CID, FILE_BYTES, ttl_s=7 * day_s)
     await trio.sleep(6.0)
     await ctx.faults.inject(ClockStepForward(node="n1", by_s=30 * day_s, for_s=120.0))
-    await cluster.run_on_node("n1", lambda node: node.gc(dry_run=False))
+    await cluster.run_on_node(
+        "n1", lambda node: node.services.sweeper.sweep_and_collect_garbage(dry_run=False)
+    )
     await ctx.faults.inject(Isolation(node="n1", for_s=40.0))
     await trio.sleep(30.0)
-    await cluster.run_on_node("n1", lambda node: node.gc(dry_run=False))
+    await cluster.run_on_node(
+        "n1", lambda node: node.services.sweeper.sweep_and_collect_garbage(dry_run=False)
+    )
     await trio.sleep(10.0)
     await cluster.wait_converged(ctx.nodes)
     final_checks.check_download_sources(

@@ -56,8 +56,8 @@ async def mutual_forget(ctx: ScenarioContext) -> None:
     await _restart_without_seeds(cluster, ["n0", "n1"])
     await ctx.faults.inject(Partition(island=("n0",), for_s=2 * DETECTION_S))
     await trio.sleep(DETECTION_S)
-    await cluster.run_on_node("n0", lambda node: node.forget(["n1"]))
-    await cluster.run_on_node("n1", lambda node: node.forget(["n0"]))
+    await cluster.run_on_node("n0", lambda node: node.services.forgetter.forget(["n1"]))
+    await cluster.run_on_node("n1", lambda node: node.services.forgetter.forget(["n0"]))
     await cluster.wait_converged(2, within_s=DETECTION_S + MERGE_TIMEOUT_S)
 
 
@@ -119,9 +119,9 @@ class _MergeRun:
             case "forget":
                 await cluster.kill(gone, power_loss=True)
                 await cluster.wait_converged(len(self._members))
-                await cluster.run_on_node("n0", lambda node: node.forget([gone]))
+                await cluster.run_on_node("n0", lambda node: node.services.forgetter.forget([gone]))
             case "revoke":
-                await cluster.run_on_node("n0", lambda node: node.revoke(gone))
+                await cluster.run_on_node("n0", lambda node: node.services.admin.revoke(gone))
                 await cluster.kill(gone)
             case "switch off":
                 await cluster.stop(gone)
@@ -257,7 +257,7 @@ class _MergeRun:
         for names in (self._members, [stranger.name]):
             for name in names:
                 node = cluster.node(name)
-                if sorted(member.name for member in node.members()) != names:
+                if sorted(member.name for member in node.services.status.list_members()) != names:
                     cluster.report_violation(f"{name} lists other members than {names}")
                 for problem in node.services.membership.list_problems():
                     cluster.report_violation(f"{name} reports: {problem.message}")

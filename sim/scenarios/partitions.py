@@ -63,4 +63,4 @@ async def _run_rounds(ctx: ScenarioContext, forget_probability: float) -> None:
 
 
 async def _forget(names: list[str], node: SimNode) -> None:
-    await node.forget(names)
+    await node.services.forgetter.forget(names)

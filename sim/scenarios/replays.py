@@ -116,7 +116,9 @@ class _ReplayRun:
         if offline:
             _log.info("%s: forget %s", machine, offline)
             self.cluster.oracle.has_rival_epochs = True
-            await self.cluster.run_on_node(machine, lambda node: node.forget(offline))
+            await self.cluster.run_on_node(
+                machine, lambda node: node.services.forgetter.forget(offline)
+            )
 
     async def restart_stopped(self) -> None:
         for name, machine in self.cluster.machines.items():

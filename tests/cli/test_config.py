@@ -121,9 +121,9 @@ def test_set_warns_when_environment_overrides(run: RunCli, monkeypatch: pytest.M
 def test_limit_applies_to_running_node(run: RunCli, daemon: EmbeddedDaemon) -> None:
     changed = run("--json", "config", "set", "transfer.upload_rate", "1MiB/s")
     assert not changed.json["restart_needed"]
-    assert daemon.node.limits().upload_rate == 2**20
+    assert daemon.node.services.limits.upload.rate == 2**20
     assert not run("--json", "config", "unset", "transfer.upload_rate").json["restart_needed"]
-    assert daemon.node.limits().upload_rate is None
+    assert daemon.node.services.limits.upload.rate is None
     assert run("--json", "config", "set", "zone", "attic").json["restart_needed"]
 
 

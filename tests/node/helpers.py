@@ -66,7 +66,9 @@ async def delete_local(world: SimCluster, machine: str, cid: str) -> bool:
 
 def list_complete(world: SimCluster, machine: str) -> list[str]:
     """Return the names whose current content is complete on a machine."""
-    return [task.name for task in world.node(machine).list_tasks() if task.complete]
+    return [
+        task.name for task in world.node(machine).services.maintenance.list_tasks() if task.complete
+    ]
 
 
 def list_states(world: SimCluster, machine: str, cid: str = "latest") -> list[str]:

@@ -196,7 +196,9 @@ def test_local_files_are_published_when_node_joins_with_wrong_clock(
         await world.start(machine.name)
         await trio.sleep(30)
 
-        (conflict,) = [task for task in world.node(machine.name).list_tasks() if task.tag]
+        (conflict,) = [
+            task for task in world.node(machine.name).services.maintenance.list_tasks() if task.tag
+        ]
         assert conflict.name == "taken"
         for task in (TaskQuery("free"), TaskQuery("taken", conflict.tag)):
             await world.run_on_node("n0", partial(export, task))

@@ -196,7 +196,9 @@ def test_local_removal_frees_space_when_no_byte_is_left(nodes: int, command: str
         await trio.sleep(10.0)
         assert list_faults(world, "n0") == {"n0": "full"}
         if command == "gc":
-            await world.run_on_node("n0", lambda node: node.gc())
+            await world.run_on_node(
+                "n0", lambda node: node.services.sweeper.sweep_and_collect_garbage()
+            )
         else:
             await world.delete("n0", "old", local=True, force=True)
         assert world.machines["n0"].disk.free_bytes(HOME) > 128 * PIECE_BYTES

@@ -90,10 +90,10 @@ def test_limit_change_applies_to_running_transfer() -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(world.export, "n1", "report")
             await trio.sleep(4.0)
-            world.node("n0").change_limits(LimitsChange(upload_rate=256 * KIB))
+            world.node("n0").services.limits.update(LimitsChange(upload_rate=256 * KIB))
             await trio.sleep(4.0)
-            view = world.node("n0").change_limits(LimitsChange(upload_rate=0))
-            assert view.upload_rate is None
+            world.node("n0").services.limits.update(LimitsChange(upload_rate=0))
+            assert world.node("n0").services.limits.upload.rate is None
         assert trio.current_time() - before == pytest.approx(8, rel=0.1)
 
     run_in_cluster(test, transfer=make_transfer_config(upload_rate=MIB))
@@ -104,14 +104,14 @@ def test_uploads_queue_when_max_uploads_is_reached() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
         node = world.node("n0")
-        node.change_limits(LimitsChange(max_uploads=1, upload_rate=MIB))
+        node.services.limits.update(LimitsChange(max_uploads=1, upload_rate=MIB))
         async with trio.open_nursery() as nursery:
             for name in ("n1", "n2"):
                 nursery.start_soon(world.export, name, "report")
             await trio.sleep(1.0)
             slots = node.services.limits.slots
-            assert (node.limits().max_uploads, slots.running_count) == (1, 1)
+            assert (slots.capacity, slots.running_count) == (1, 1)
             assert slots.waiting_count >= 1
-            node.change_limits(LimitsChange(max_uploads=8, upload_rate=0))
+            node.services.limits.update(LimitsChange(max_uploads=8, upload_rate=0))
 
     run_in_cluster(test)

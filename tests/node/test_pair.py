@@ -126,7 +126,9 @@ def test_expired_files_are_removed_by_gc_but_not_in_background(has_restarted: bo
             await world.start("n1")
         await trio.sleep(200)
         assert len(list_references(world, "n1")) == 3
-        assert len((await world.node("n1").gc()).removed) == 2
+        assert (
+            len((await world.node("n1").services.sweeper.sweep_and_collect_garbage()).removed) == 2
+        )
         assert [item.signed.manifest.cid for item in list_references(world, "n1")] == ["lasting"]
 
     run_in_cluster(test, nodes=2)
@@ -154,7 +156,7 @@ def test_name_does_not_move_back_when_provisional_replace_expires(has_conflict: 
         if has_conflict:
             await put(world, "n0", b"concurrent", replace=True)
         await trio.sleep(20)
-        await world.node("n1").gc()
+        await world.node("n1").services.sweeper.sweep_and_collect_garbage()
         with pytest.raises(EntryNotFound):
             await read_content(world, "n1", "model")
         await trio.sleep(100)

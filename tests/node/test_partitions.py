@@ -66,7 +66,9 @@ async def read_all_tags(world: SimCluster, machine: str) -> dict[str, bytes]:
 
 
 async def forget(world: SimCluster, machine: str, *names: str) -> int:
-    return (await world.run_on_node(machine, lambda node: node.forget(names))).epoch
+    return (
+        await world.run_on_node(machine, lambda node: node.services.forgetter.forget(names))
+    ).epoch
 
 
 @pytest.mark.slow
@@ -157,8 +159,13 @@ def test_pin_stays_with_name_when_its_version_becomes_conflict_copy() -> None:
             await put(world, "n2", b"laptop")
             await world.run_on_node("n2", lambda node: node.pin(PinRequest(query("model"))))
         await trio.sleep(RECHECK_INTERVAL_S)
-        await world.run_on_node("n2", lambda node: node.gc())
-        stored = [(task.size, task.complete, task.pinned) for task in world.node("n2").list_tasks()]
+        await world.run_on_node(
+            "n2", lambda node: node.services.sweeper.sweep_and_collect_garbage()
+        )
+        stored = [
+            (task.size, task.complete, task.pinned)
+            for task in world.node("n2").services.maintenance.list_tasks()
+        ]
         assert stored == [(len(b"release"), True, True), (len(b"laptop"), True, False)]
 
     run_in_cluster(test)

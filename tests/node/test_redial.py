@@ -110,7 +110,7 @@ def test_forget_ends_dials_when_member_was_reaped_before_restart() -> None:
         await world.wait_converged(3)
         assert await count_dials(world, "n3") > 0
 
-        await world.run_on_node("n0", lambda node: node.forget(["n3"]))
+        await world.run_on_node("n0", lambda node: node.services.forgetter.forget(["n3"]))
 
         assert await count_dials(world, "n3") == 0
         await restart(world, "n0")

@@ -85,7 +85,7 @@ def test_copy_succeeds_when_it_waits_minutes_for_its_turn(command: str) -> None:
 def test_import_gets_its_copy_when_download_rate_pauses_it() -> None:
     async def test(world: SimCluster) -> None:
         names = await import_files(world, 3, ONE_PIECE_BYTES)
-        world.node("n1").change_limits(LimitsChange(download_rate=MIN_RATE))
+        world.node("n1").services.limits.update(LimitsChange(download_rate=MIN_RATE))
         for name in names:
             await world.export("n1", name)  # The copy has to wait until these are paid for.
         result = await world.import_content("n0", "report", 600 * KIB, copies=2)

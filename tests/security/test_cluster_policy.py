@@ -85,8 +85,10 @@ def test_forgotten_peer_can_be_revoked_by_id() -> None:
         await world.wait_converged(4)
         await world.kill(stolen.name)
         await trio.sleep(30.0)
-        await world.run_on_node("n0", lambda node: node.forget([stolen.name]))
-        await world.run_on_node("n0", lambda node: node.revoke(stolen.identity.node_id.hex()))
+        await world.run_on_node("n0", lambda node: node.services.forgetter.forget([stolen.name]))
+        await world.run_on_node(
+            "n0", lambda node: node.services.admin.revoke(stolen.identity.node_id.hex())
+        )
         await trio.sleep(5.0)
         await world.start(stolen.name)
         await trio.sleep(30.0)
@@ -107,7 +109,9 @@ def test_revoke_selects_node_by_id_when_another_uses_that_id_as_name() -> None:
             await cluster.world.start(name)
         await cluster.world.wait_converged(1 + len(running))
 
-        view = await cluster.world.run_on_node("n0", lambda node: node.revoke(target_id))
+        view = await cluster.world.run_on_node(
+            "n0", lambda node: node.services.admin.revoke(target_id)
+        )
 
         assert view.revoked_nodes == (target_id,)
 
@@ -123,7 +127,9 @@ def test_revoke_applies_to_both_node_and_invite_with_same_name() -> None:
         await cluster.world.expect_eventually(
             "the peer is a member", lambda: cluster.states(peer.name) == {"alive"}, within_s=30.0
         )
-        view = await cluster.world.run_on_node("n0", lambda node: node.revoke(peer.config.name))
+        view = await cluster.world.run_on_node(
+            "n0", lambda node: node.services.admin.revoke(peer.config.name)
+        )
         assert view.closed_invites == (peer.config.name,)
         assert view.revoked_nodes == (peer.identity.node_id.hex(),)
 
@@ -161,8 +167,8 @@ def test_invite_revocation_propagates_when_policies_have_same_number() -> None:
         ]
         await FaultInjector(world).inject(Partition(island=("n0",), for_s=60.0))
         await trio.sleep(30.0)
-        await world.run_on_node("n0", lambda node: node.revoke(leaked[0]))
-        await world.run_on_node("n1", lambda node: node.revoke(leaked[1]))
+        await world.run_on_node("n0", lambda node: node.services.admin.revoke(leaked[0]))
+        await world.run_on_node("n1", lambda node: node.services.admin.revoke(leaked[1]))
         await trio.sleep(90.0)
         assert world.has_converged()
         for name in cluster.honest:
@@ -232,7 +238,7 @@ def test_revoke_is_refused_when_id_is_unknown(name: str) -> None:
     async def test(cluster: AttackScenario) -> None:
         await cluster.start(2)
         with pytest.raises(NotFound) as raised:
-            await cluster.world.run_on_node("n0", lambda node: node.revoke(name))
+            await cluster.world.run_on_node("n0", lambda node: node.services.admin.revoke(name))
         assert "cluster recover" in raised.value.hint
         assert cluster.policy_numbers() == {1}
 

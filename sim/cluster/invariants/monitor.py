@@ -174,7 +174,11 @@ def _check_deleted_tasks_absent(cluster: SimCluster) -> None:
         if instance.disk.has_failed:
             continue  # The disk may have rejected the deletion. Schedulers will resend it.
         confirmed = [task for task, nodes in deleted.items() if name in nodes]
-        shown = {(task.name, task.tag) for task in instance.node.list_tasks()} if confirmed else ()
+        shown = (
+            {(task.name, task.tag) for task in instance.node.services.maintenance.list_tasks()}
+            if confirmed
+            else ()
+        )
         for task in confirmed:
             if task in shown:
                 cluster.report_violation(f"deleted task {task[0]!r} reappeared on {name}")

@@ -58,7 +58,9 @@ class FaultPicker:
         """Pick a running node, favoring earlier victims (so faults overlap), then busy nodes."""
         running = self._eligible_nodes()
         targeted = [name for name in running if name in self._targeted]
-        busy = [name for name in running if self._cluster.node(name).list_tasks()]
+        busy = [
+            name for name in running if self._cluster.node(name).services.maintenance.list_tasks()
+        ]
         if targeted and self._rng.random() < self._repeat_probability:
             running = targeted
         elif busy and self._rng.random() < _BUSY_NODE_PROBABILITY:

@@ -116,7 +116,9 @@ def test_delete_removes_whole_model_when_holder_has_just_gone_to_sleep(
 def test_gc_all_frees_mirrored_model(run_mirror: ScenarioRunner, gateway: str) -> None:
     async def test(scenario: MirrorScenario) -> None:
         await download_model(scenario, gateway)
-        await scenario.cluster.world.run_on_node(gateway, lambda node: node.gc(evict_all=True))
+        await scenario.cluster.world.run_on_node(
+            gateway, lambda node: node.services.sweeper.sweep_and_collect_garbage(evict_all=True)
+        )
         assert await list_rows(scenario, gateway) == []
 
     run_mirror(test)
@@ -140,13 +142,17 @@ def test_pinned_model_outlasts_expiry_and_gc(
             machine.wall_clock.errors.append(ClockError(ahead_s=40 * DAY_S, since_s=0, rate=0))
         await trio.sleep(120)
         for name in (gateway, pinner):
-            await world.run_on_node(name, lambda node: node.gc(evict_all=True))
+            await world.run_on_node(
+                name, lambda node: node.services.sweeper.sweep_and_collect_garbage(evict_all=True)
+            )
         scenario.origin.is_up = False
         await download_model(scenario, pinner)
         assert [row.pinned for row in await list_rows(scenario, pinner)] == [True]
 
         await world.run_on_node(pinner, lambda node: node.services.pins.unpin(TaskQuery(CID)))
-        await world.run_on_node(pinner, lambda node: node.gc(evict_all=True))
+        await world.run_on_node(
+            pinner, lambda node: node.services.sweeper.sweep_and_collect_garbage(evict_all=True)
+        )
         assert await list_rows(scenario, pinner) == []
 
     run_mirror(test)

@@ -47,7 +47,7 @@ class Bootstrap:
         await trio.sleep(SETTLE_S)
         names = world.running_names()
         assert self.ring_count == 1
-        assert all(world.node(name).status().ready for name in names)
+        assert all(world.node(name).services.status.describe_node().ready for name in names)
         assert len(world.node(names[0]).services.record_server.ring.members) == len(names)
         assert not (await world.import_content(names[0], "model", PIECE_BYTES)).warnings
         assert not (await world.export(names[-1], "model")).warnings
@@ -109,7 +109,7 @@ def test_schedulers_found_one_ring_when_started_in_partition(
         await FaultInjector(world).inject(Partition(island=("n0", "n1"), for_s=2 * SETTLE_S))
         await world.start_all(names)
         await trio.sleep(SETTLE_S)
-        assert not world.node("n0").status().ready
+        assert not world.node("n0").services.status.describe_node().ready
         await trio.sleep(2 * SETTLE_S)
         await bootstrap.expect_one_ring(world)
 
@@ -134,9 +134,9 @@ def test_new_schedulers_found_no_ring_when_they_reach_each_other_first(
 
 def test_node_stays_ready_when_schedulers_die() -> None:
     async def test(world: SimCluster) -> None:
-        assert world.node("n1").status().ready
+        assert world.node("n1").services.status.describe_node().ready
         await world.kill("n0")
         await trio.sleep(2 * SETTLE_S)
-        assert world.node("n1").status().ready
+        assert world.node("n1").services.status.describe_node().ready
 
     run_in_cluster(test, nodes=1, peers=1)

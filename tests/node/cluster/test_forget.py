@@ -35,7 +35,7 @@ async def reinstall(world: SimCluster, old: str, name: str) -> str:
 async def forget_as_hinted(world: SimCluster, machine: str) -> None:
     (problem,) = world.node(machine).services.status.list_problems()
     names = shlex.split(problem.hint.partition("cluster forget ")[2].removesuffix("'"))
-    await world.run_on_node(machine, lambda node: node.forget(names))
+    await world.run_on_node(machine, lambda node: node.services.forgetter.forget(names))
 
 
 @pytest.mark.slow
@@ -70,16 +70,19 @@ def test_offline_member_keeps_its_name_when_node_restarts() -> None:
         assert "n1" in lost.message
         for problem in problems:
             assert "forget" not in problem.hint, "the other machine may still be booting"
-        reachable = {member.name: member.reachable for member in world.node("n0").members()}
+        reachable = {
+            member.name: member.reachable
+            for member in world.node("n0").services.status.list_members()
+        }
         assert reachable == {"n0": True, "n1": False}
         await trio.sleep(REJOIN_PERIOD_S)
         assert any(
             "forget n1'" in problem.hint
             for problem in world.node("n0").services.status.list_problems()
         )
-        result = await world.run_on_node("n0", lambda node: node.forget(["n1"]))
+        result = await world.run_on_node("n0", lambda node: node.services.forgetter.forget(["n1"]))
         assert [node.name for node in result.forgotten] == ["n1"]
-        assert [member.name for member in world.node("n0").members()] == ["n0"]
+        assert [member.name for member in world.node("n0").services.status.list_members()] == ["n0"]
 
     run_in_cluster(test, nodes=2)
 
@@ -89,11 +92,13 @@ def test_forget_selects_all_offline_members_when_name_is_shared() -> None:
     async def test(world: SimCluster) -> None:
         second = await reinstall(world, "n1", "n1")
         await reinstall(world, second, "n1")
-        result = await world.run_on_node("n0", lambda node: node.forget(["n1"]))
+        result = await world.run_on_node("n0", lambda node: node.services.forgetter.forget(["n1"]))
         assert len(result.forgotten) == 2
-        assert [member.state for member in world.node("n0").members()] == ["alive"] * 2
+        assert [member.state for member in world.node("n0").services.status.list_members()] == [
+            "alive"
+        ] * 2
         with pytest.raises(Conflict):
-            await world.run_on_node("n0", lambda node: node.forget(["n1"]))
+            await world.run_on_node("n0", lambda node: node.services.forgetter.forget(["n1"]))
 
     run_in_cluster(test, nodes=2)
 
@@ -164,7 +169,7 @@ def test_forget_after_applies_only_when_majority_is_left(
         assert world.node("n0").services.record_server.is_degraded
         await trio.sleep(45.0)
         assert world.node("n0").services.record_server.is_degraded != is_forgotten
-        assert len(world.node("n1").members()) == (3 if is_forgotten else 5)
+        assert len(world.node("n1").services.status.list_members()) == (3 if is_forgotten else 5)
 
     run_in_cluster(test, nodes=5)
 
@@ -175,11 +180,16 @@ def test_members_forget_node_when_it_leaves() -> None:
         for name in ("n2", "n3"):
             await world.import_content(name, f"from-{name}", SIZE)
             await world.run_on_node(name, lambda node: node.drain(leave=True))
-            assert name in [member.name for member in world.node("n0").members()]
+            assert name in [
+                member.name for member in world.node("n0").services.status.list_members()
+            ]
             await world.stop(name)
             await trio.sleep(5.0)
             await world.export("n0", f"from-{name}")
-        assert {member.name for member in world.node("n1").members()} == {"n0", "n1"}
+        assert {member.name for member in world.node("n1").services.status.list_members()} == {
+            "n0",
+            "n1",
+        }
         assert all(copy.dropped for copy in (await world.delete("n1", "from-n3")).copies)
 
     run_in_cluster(test, peers=1, prefixes=["from-"])
@@ -192,7 +202,7 @@ def test_export_does_not_wait_for_forgotten_member_when_reader_joined_later(rest
         await world.import_content("n1", "report", 300_000)
         await world.kill("n1")
         await trio.sleep(30.0)
-        await world.run_on_node("n0", lambda node: node.forget(["n1"]))
+        await world.run_on_node("n0", lambda node: node.services.forgetter.forget(["n1"]))
         if restarts:
             await world.stop("n0")
             await world.start("n0")
@@ -211,10 +221,15 @@ def test_member_stays_forgotten_when_request_arrives_before_news_of_its_death() 
         lost = world.machines["n2"].identity.node_id
         await trio.sleep(5.0)
         await world.kill("n2")
-        assert {member.state for member in world.node("n1").members()} == {"alive"}
+        assert {member.state for member in world.node("n1").services.status.list_members()} == {
+            "alive"
+        }
         await world.run_on_node("n0", lambda node: node.services.forgetter.broadcast([lost]))
         await trio.sleep(30.0)
-        assert {member.name for member in world.node("n1").members()} == {"n0", "n1"}
+        assert {member.name for member in world.node("n1").services.status.list_members()} == {
+            "n0",
+            "n1",
+        }
 
     run_in_cluster(test, nodes=3)
 

@@ -33,7 +33,11 @@ async def amend_policy(world: SimCluster, name: str, **changes: Any) -> None:
 
 def list_members(world: SimCluster, name: str) -> dict[str, bool]:
     """Return whether each live member that a node knows is trusted."""
-    return {m.name: m.is_trusted for m in world.node(name).members() if m.state == "alive"}
+    return {
+        m.name: m.is_trusted
+        for m in world.node(name).services.status.list_members()
+        if m.state == "alive"
+    }
 
 
 async def assert_cluster_works(world: SimCluster, expected: dict[str, bool]) -> None:
@@ -134,7 +138,7 @@ def test_recover_voids_policy_when_thief_has_filled_it() -> None:
         await trio.sleep(10.0)
         await recover(world, "n0", without=["n2"])
         await assert_cluster_works(world, {"n0": True, "n1": False, "n3": False})
-        await world.run_on_node("n0", lambda node: node.revoke("n3"))
+        await world.run_on_node("n0", lambda node: node.services.admin.revoke("n3"))
         await trio.sleep(5.0)
         policy = world.node("n1").services.admin.describe_policy()
         assert (policy.encryption, policy.admission, policy.grants) == ("on", "open", ())
@@ -166,7 +170,7 @@ def test_recover_readmits_members_when_thief_has_revoked_them(victims: list[str]
 def test_recover_keeps_revoked_member_out_and_grants_when_asked() -> None:
     async def test(world: SimCluster) -> None:
         await amend_policy(world, "n0", grants=[WriteGrant(b"12345", "models/")])
-        await world.run_on_node("n0", lambda node: node.revoke("n1"))
+        await world.run_on_node("n0", lambda node: node.services.admin.revoke("n1"))
         await recover(world, "n0", keep_grants=True)
         await assert_cluster_works(world, {"n0": True, "n2": False})
         assert [

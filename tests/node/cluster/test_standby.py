@@ -45,7 +45,10 @@ def test_volunteers_replace_schedulers_when_all_machines_die_in_turn() -> None:
             await add_volunteer(world, survivor)
             await trio.sleep(SETTLE_S)
             assert len(list_schedulers(world)) == 5
-        assert {world.node(name).status().epoch for name in list_schedulers(world)} == {1}
+        assert {
+            world.node(name).services.status.describe_node().epoch
+            for name in list_schedulers(world)
+        } == {1}
 
     run_in_cluster(test, nodes=5)
 
@@ -124,7 +127,9 @@ def test_volunteers_serve_degraded_when_all_schedulers_die_at_once() -> None:
         assert (await world.export(one, "old", timeout_s=2)).warnings == (NO_QUORUM_WARNING,)
         assert NO_QUORUM_WARNING in (await world.import_content(peer, "new", SIZE)).warnings
         await world.export(two, "new", timeout_s=2)
-        await world.run_on_node(list_schedulers(world)[0], lambda node: node.forget(schedulers))
+        await world.run_on_node(
+            list_schedulers(world)[0], lambda node: node.services.forgetter.forget(schedulers)
+        )
         await trio.sleep(10)
         assert not (await world.export(two, "old")).warnings
         await world.delete(peer, "new")

@@ -49,7 +49,10 @@ def list_holders(world: SimCluster, cid: str) -> list[str]:
     return [
         name
         for name in world.running_names()
-        if any(task.name == cid and task.complete for task in world.node(name).list_tasks())
+        if any(
+            task.name == cid and task.complete
+            for task in world.node(name).services.maintenance.list_tasks()
+        )
     ]
 
 

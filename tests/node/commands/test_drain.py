@@ -37,7 +37,10 @@ def list_holders(world: SimCluster, cid: str) -> list[str]:
     return [
         name
         for name in world.running_names()
-        if any(task.name == cid and task.complete for task in world.node(name).list_tasks())
+        if any(
+            task.name == cid and task.complete
+            for task in world.node(name).services.maintenance.list_tasks()
+        )
     ]
 
 
@@ -177,7 +180,11 @@ def test_drain_picks_another_target_when_first_one_dies() -> None:
 
         async def kill_the_target() -> None:
             await trio.sleep(4)
-            (target,) = [name for name in ("n1", "n2", "n3") if world.node(name).list_tasks()]
+            (target,) = [
+                name
+                for name in ("n1", "n2", "n3")
+                if world.node(name).services.maintenance.list_tasks()
+            ]
             await world.kill(target)
 
         async with trio.open_nursery() as nursery:
@@ -196,7 +203,7 @@ def test_drain_is_refused_until_offline_scheduler_is_forgotten() -> None:
         await trio.sleep(30)
         with pytest.raises(QuorumLost):
             await world.run_on_node("n0", drain)
-        await world.run_on_node("n0", lambda node: node.forget(["n2"]))
+        await world.run_on_node("n0", lambda node: node.services.forgetter.forget(["n2"]))
         await world.run_on_node("n0", drain)
         await world.kill("n0")
         await trio.sleep(30)

@@ -38,7 +38,7 @@ async def expect_quorum(world: SimCluster, *cids: str) -> None:
     assert not (await world.import_content(name, "new", SIZE)).warnings
     for cid in cids:
         assert not (await world.export(name, cid)).warnings
-    status = world.node(name).status()
+    status = world.node(name).services.status.describe_node()
     assert (status.epoch, status.degraded) == (1, False)
 
 

@@ -119,7 +119,7 @@ def test_import_of_different_content_raises_conflict() -> None:
             await world.run_on_node(
                 "n1", lambda node: node.import_file(make_import_request(path, "report"))
             )
-        assert world.node("n1").list_tasks() == ()
+        assert world.node("n1").services.maintenance.list_tasks() == ()
         assert (await world.stat("n1", "report")).digest == first.digest
 
     run_in_cluster(test)
@@ -184,7 +184,7 @@ def test_import_is_atomic_when_node_is_killed(killed_after_s: float) -> None:
             await world.kill("n0")
         await world.start("n0")
         await wait_for_recovery(world, "n0")
-        if world.node("n0").list_tasks():
+        if world.node("n0").services.maintenance.list_tasks():
             await world.export("n1", "report")
         else:
             with pytest.raises(EntryNotFound):
@@ -201,7 +201,7 @@ def test_import_is_atomic_when_cancelled(after_s: float) -> None:
         with trio.move_on_after(after_s):
             await world.import_content("n0", "report", PIECE_BYTES)
         await wait_for_recovery(world, "n0")
-        if world.node("n0").list_tasks():
+        if world.node("n0").services.maintenance.list_tasks():
             await world.export("n1", "report")
         else:
             await world.import_content("n0", "report", PIECE_BYTES)
@@ -334,7 +334,9 @@ def test_interrupted_import_is_recovered_when_sidecar_is_corrupt(
         if is_content_damaged:
             with pytest.raises((IntegrityError, NodeUnreachable)):
                 await _export_key(world, "n0")
-            assert not any(task.complete for task in world.node("n1").list_tasks())
+            assert not any(
+                task.complete for task in world.node("n1").services.maintenance.list_tasks()
+            )
         else:
             assert await _export_key(world, "n0") == OURS
 
@@ -485,7 +487,9 @@ def test_reimport_can_pin_but_never_unpins() -> None:
     async def test(world: SimCluster) -> None:
         for pin, is_pinned in ((False, False), (True, True), (False, True)):
             await _import_key(world, "n0", OURS, pin=pin)
-            assert [task.pinned for task in world.node("n0").list_tasks()] == [is_pinned]
+            assert [task.pinned for task in world.node("n0").services.maintenance.list_tasks()] == [
+                is_pinned
+            ]
 
     run_in_cluster(test)
 
@@ -493,7 +497,9 @@ def test_reimport_can_pin_but_never_unpins() -> None:
 async def _sleep_and_gc(world: SimCluster, seconds: float) -> None:
     await trio.sleep(seconds)
     for name in world.running_names():
-        await world.run_on_node(name, lambda node: node.gc(dry_run=False))
+        await world.run_on_node(
+            name, lambda node: node.services.sweeper.sweep_and_collect_garbage(dry_run=False)
+        )
 
 
 @pytest.mark.slow
@@ -531,7 +537,7 @@ def test_ttl_extension_reaches_other_holders() -> None:
         await _import_key(world, "n0", OURS, ttl_s=20)
         second = await _import_key(world, "n1", OURS, ttl_s=100)
         await trio.sleep(HEARTBEAT_INTERVAL_S + 1)  # The next heartbeat brings the notice.
-        (task,) = world.node("n0").list_tasks()
+        (task,) = world.node("n0").services.maintenance.list_tasks()
         assert task.expires_at == second.expires_at
 
     run_in_cluster(test)
@@ -561,7 +567,10 @@ def test_reimport_raises_copy_count(again_on: str) -> None:
         await _import_key(world, again_on, OURS, copies=3)
 
         def copies() -> int:
-            return sum(bool(world.node(name).list_tasks()) for name in world.running_names())
+            return sum(
+                bool(world.node(name).services.maintenance.list_tasks())
+                for name in world.running_names()
+            )
 
         await world.expect_eventually("there are three copies", lambda: copies() == 3, 10)
 

@@ -40,7 +40,7 @@ def test_list_tasks_is_sorted_by_name() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "b", SIZE)
         await world.import_content("n0", "a", SIZE, pin=True)
-        listed = world.node("n0").list_tasks()
+        listed = world.node("n0").services.maintenance.list_tasks()
         assert [(task.name, task.complete, task.pinned) for task in listed] == [
             ("a", True, True),
             ("b", True, False),
@@ -58,12 +58,15 @@ def test_gc_removes_idle_tasks_except_pinned_and_last_copies() -> None:
         await world.node("n0").pin(PinRequest(query("pinned")))
         await world.delete("n1", "only", local=True)
         await trio.sleep(20.0)
-        would = await world.node("n0").gc(dry_run=True)
-        assert len(world.node("n0").list_tasks()) == 3
-        done = await world.node("n0").gc(dry_run=False)
+        would = await world.node("n0").services.sweeper.sweep_and_collect_garbage(dry_run=True)
+        assert len(world.node("n0").services.maintenance.list_tasks()) == 3
+        done = await world.node("n0").services.sweeper.sweep_and_collect_garbage(dry_run=False)
         assert would.removed == done.removed
         assert (len(done.removed), done.kept_last_copies) == (1, 1)
-        assert [task.name for task in world.node("n0").list_tasks()] == ["only", "pinned"]
+        assert [task.name for task in world.node("n0").services.maintenance.list_tasks()] == [
+            "only",
+            "pinned",
+        ]
         await trio.sleep(1.0)
         assert [holder.name for holder in (await world.stat("n2", "spare")).holders] == ["n1"]
 
@@ -86,7 +89,7 @@ def test_gc_keeps_content_replaced_during_collection() -> None:
             return response
 
         with intercept_requests(world, "n1", ConfirmCopiesRequest, confirm_then_replace):
-            await world.node("n1").gc(dry_run=False)
+            await world.node("n1").services.sweeper.sweep_and_collect_garbage(dry_run=False)
         assert not pending
         assert await export_content(world, "n1") == make_content(1)
         assert await export_content(world, "n2") == make_content(1)
@@ -102,8 +105,8 @@ def test_gc_removes_expired_last_copy() -> None:
         await trio.sleep(31.0)
         with pytest.raises(EntryNotFound):
             await world.stat("n1", "report")
-        await world.node("n0").gc(dry_run=False)
-        assert world.node("n0").list_tasks() == ()
+        await world.node("n0").services.sweeper.sweep_and_collect_garbage(dry_run=False)
+        assert world.node("n0").services.maintenance.list_tasks() == ()
 
     run_in_cluster(test)
 
@@ -193,7 +196,9 @@ def test_repair_succeeds_on_retry_after_write_error() -> None:
             (task,) = (
                 await world.run_on_node("n1", lambda node: node.services.maintenance.verify(None))
             ).rotten
-            assert task.repaired == node.list_tasks()[0].complete == is_repaired
+            assert (
+                task.repaired == node.services.maintenance.list_tasks()[0].complete == is_repaired
+            )
             disk.medium.defects.clear()
 
     run_in_cluster(test)
@@ -249,8 +254,8 @@ def test_gc_dry_run_predicts_removal_of_expired_names_and_space_they_free() -> N
         await copy_name(world, "n0", "shared", "lasting")
         await trio.sleep(10.0)
         expired = {derive_task_id(cid, "").hex() for cid in ("alone", "shared")}
-        would = await world.node("n0").gc(dry_run=True)
-        done = await world.node("n0").gc(dry_run=False)
+        would = await world.node("n0").services.sweeper.sweep_and_collect_garbage(dry_run=True)
+        done = await world.node("n0").services.sweeper.sweep_and_collect_garbage(dry_run=False)
         assert set(would.removed) == set(done.removed) == expired
         assert would.freed_bytes == done.freed_bytes == SIZE
         assert list_complete(world, "n0") == ["lasting"]

@@ -152,7 +152,7 @@ def test_create_once_replaces_name_when_its_holder_is_forgotten() -> None:
         await callers.call("n3")
         await world.kill("n3")
         await world.wait_converged(3)
-        await world.run_on_node("n0", lambda node: node.forget(["n3"]))
+        await world.run_on_node("n0", lambda node: node.services.forgetter.forget(["n3"]))
         newcomer = world.add_machine().name
         await world.start(newcomer)
         await callers.call(newcomer)

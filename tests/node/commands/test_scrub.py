@@ -68,7 +68,7 @@ def test_verify_ignores_missing_pieces_of_partial_download() -> None:
             await world.export("n1", "report", timeout_s=2.0)
         found = await world.run_on_node("n1", lambda node: node.services.maintenance.verify(None))
         assert (found.checked, found.rotten) == (1, ())
-        (task,) = world.node("n1").list_tasks()
+        (task,) = world.node("n1").services.maintenance.list_tasks()
         assert 0 < task.pieces_present < task.pieces
 
     slow = TransferConfig(leaf_size_bytes=PIECE_BYTES, upload_rate=SIZE)

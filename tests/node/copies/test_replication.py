@@ -57,7 +57,7 @@ def list_holders(world: SimCluster) -> list[str]:
     return [
         name
         for name in world.running_names()
-        if any(task.complete for task in world.node(name).list_tasks())
+        if any(task.complete for task in world.node(name).services.maintenance.list_tasks())
     ]
 
 
@@ -240,7 +240,7 @@ def test_import_picks_another_target_when_first_one_dies() -> None:
             (target,) = [
                 name
                 for name in world.running_names()
-                if name != "n0" and world.node(name).list_tasks()
+                if name != "n0" and world.node(name).services.maintenance.list_tasks()
             ]
             await world.kill(target)
         assert results[0].copies == count_holders(world) == 2
@@ -348,7 +348,13 @@ def test_batch_import_waits_for_copies_of_each_file() -> None:
         requests = [make_import_request(path, path.name, copies=2) for path in paths]
         await world.run_on_node("n0", lambda node: node.import_files(requests, results.__setitem__))
         assert all(isinstance(one, ImportResult) and one.copies == 2 for one in results.values())
-        assert sum(len(world.node(name).list_tasks()) for name in world.running_names()) == 80
+        assert (
+            sum(
+                len(world.node(name).services.maintenance.list_tasks())
+                for name in world.running_names()
+            )
+            == 80
+        )
 
     run_in_cluster(test)
 
@@ -489,7 +495,7 @@ def test_slow_uploader_does_not_block_copies_from_others() -> None:
 
     def has_all_copies(world: SimCluster) -> bool:
         return all(
-            sum(task.complete for task in world.node(name).list_tasks()) == 5
+            sum(task.complete for task in world.node(name).services.maintenance.list_tasks()) == 5
             for name in world.running_names()
         )
 
@@ -545,7 +551,9 @@ def test_eviction_preserves_requested_copy_count() -> None:
         (third,) = [name for name in world.running_names() if name not in ("n0", second)]
         await world.export(third, "report", sync=True)
         await world.import_content(second, "new", SIZE)
-        assert [task.name for task in world.node(second).list_tasks()] == ["new"]
+        assert [task.name for task in world.node(second).services.maintenance.list_tasks()] == [
+            "new"
+        ]
         for name in ("n0", third):
             with pytest.raises(NoSpace):
                 await world.import_content(name, f"from {name}", SIZE)
@@ -590,7 +598,10 @@ def test_repair_restores_copies_concurrently() -> None:
             await world.import_content("n0", name, 100, copies=2)
 
         def copies() -> int:
-            return sum(len(world.node(name).list_tasks()) for name in world.running_names())
+            return sum(
+                len(world.node(name).services.maintenance.list_tasks())
+                for name in world.running_names()
+            )
 
         await world.expect_eventually(
             "all have two", lambda: copies() == 2 * len(names), within_s=60

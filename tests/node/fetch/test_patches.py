@@ -591,7 +591,7 @@ def test_import_creates_patch_only_when_link_is_slow(monkeypatch: pytest.MonkeyP
         await publish(world, 1)
         assert not list_patches(world, "n0")
         await export(world)
-        world.node("n1").change_limits(LimitsChange(download_rate=SIZE // 10))
+        world.node("n1").services.limits.update(LimitsChange(download_rate=SIZE // 10))
         await publish(world, 2)
         assert await export(world) < MAX_PATCH_BYTES
 
@@ -604,7 +604,7 @@ def test_export_skips_patch_when_own_link_is_fast(monkeypatch: pytest.MonkeyPatc
 
     async def test(world: SimCluster) -> None:
         await seed(world)
-        world.node("n2").change_limits(LimitsChange(download_rate=SIZE // 10))
+        world.node("n2").services.limits.update(LimitsChange(download_rate=SIZE // 10))
         await export(world, "n2")
         await publish(world, 1)
         assert await export(world, "n1") == SIZE
@@ -647,9 +647,10 @@ def test_patch_counts_towards_quota_but_is_not_listed() -> None:
         for name in ("n0", "n1"):
             (patch,) = list_patches(world, name)
             assert get_used_bytes(world, name) >= 2 * SIZE + patch.size
-            assert [(task.name, task.size) for task in world.node(name).list_tasks()] == [
-                ("model", SIZE)
-            ]
+            assert [
+                (task.name, task.size)
+                for task in world.node(name).services.maintenance.list_tasks()
+            ] == [("model", SIZE)]
             with pytest.raises(EntryNotFound):
                 await read_content(world, name, "model", blob_id=patch.blob_id.hex())
 

@@ -102,7 +102,9 @@ def test_earlier_import_stays_when_repeated_during_its_absence() -> None:
         await import_latest(world, "n1", CONTENT)
         await world.start("n0")
         await trio.sleep(SETTLE_S)
-        await world.run_on_node("n0", lambda node: node.gc(evict_all=True))
+        await world.run_on_node(
+            "n0", lambda node: node.services.sweeper.sweep_and_collect_garbage(evict_all=True)
+        )
         (reference,) = list_references(world, "n0")
         assert (reference.is_original, reference.copies) == (True, 2)
         assert await wait_for_change(world, "n0", first) is None

@@ -72,7 +72,7 @@ async def continue_immediately(_: SimCluster) -> None:
 
 async def wait_for_gc(world: SimCluster) -> None:
     await trio.sleep(2 * GC_S)
-    assert not world.node("n1").list_tasks()
+    assert not world.node("n1").services.maintenance.list_tasks()
 
 
 async def restart_after_gc(world: SimCluster) -> None:
@@ -217,7 +217,10 @@ def test_superseded_content_is_evicted_first(is_disk_full: bool) -> None:
             disk.medium.capacity_bytes += 3 * SIZE // 2 - disk.free_bytes(DATA_DIR)
         await world.import_content("n1", "mine", SIZE)
         assert list_states(world, "n1") == []
-        assert {task.name for task in world.node("n1").list_tasks()} == {"mine", "other"}
+        assert {task.name for task in world.node("n1").services.maintenance.list_tasks()} == {
+            "mine",
+            "other",
+        }
         assert await world.run_on_node("n1", lambda node: node.stat(query("latest")))
 
     quota_bytes = None if is_disk_full else 2 * SIZE + PIECE_BYTES
@@ -233,6 +236,6 @@ def test_import_succeeds_when_removing_superseded_content_fails_once() -> None:
         assert list_states(world, "n1") == ["previous"]
         world.machines["n1"].disk.medium.defects.append(Defect(failing_operation="remove", count=1))
         await world.import_content("n1", "new", SIZE)
-        assert "new" in [task.name for task in world.node("n1").list_tasks()]
+        assert "new" in [task.name for task in world.node("n1").services.maintenance.list_tasks()]
 
     run_in_cluster(test, store=StoreConfig(quota_bytes=2 * SIZE + PIECE_BYTES))

@@ -258,7 +258,9 @@ def test_eviction_finds_expired_task_without_inspecting_others() -> None:
 async def evict_all(world: SimCluster, machine: str) -> GcResult:
     """Collect garbage under a quota that leaves room for nothing."""
     world.node(machine).services.store.quota.limit_bytes = 1
-    return await world.run_on_node(machine, lambda node: node.gc())
+    return await world.run_on_node(
+        machine, lambda node: node.services.sweeper.sweep_and_collect_garbage()
+    )
 
 
 @pytest.mark.slow
@@ -331,7 +333,9 @@ def test_gc_dry_run_stops_once_quota_would_be_met() -> None:
     async def test(world: SimCluster) -> None:
         await fill_store(world)
         world.node("n1").services.store.quota.limit_bytes = 3 * SIZE
-        assert (await world.node("n1").gc(dry_run=True)).freed_bytes == SIZE
+        assert (
+            await world.node("n1").services.sweeper.sweep_and_collect_garbage(dry_run=True)
+        ).freed_bytes == SIZE
 
     run_in_cluster(test, nodes=2)
 
@@ -395,7 +399,7 @@ def test_gc_dry_run_does_not_list_copy_that_is_being_read() -> None:
         node = world.node("n1")
         async with node.open_reader(query("model")):
             node.services.store.quota.limit_bytes = 1
-            assert not (await node.gc(dry_run=True)).removed
+            assert not (await node.services.sweeper.sweep_and_collect_garbage(dry_run=True)).removed
 
     run_in_cluster(test, nodes=2)
 
@@ -420,6 +424,6 @@ def test_gc_evicts_empty_file_when_it_is_idle() -> None:
         await world.import_content("n0", "empty", 0)
         await world.export("n1", "empty", sync=True)
         await trio.sleep(15.0)
-        assert (await world.node("n1").gc()).removed
+        assert (await world.node("n1").services.sweeper.sweep_and_collect_garbage()).removed
 
     run_in_cluster(test, nodes=2, store=StoreConfig(idle_ttl_s=10.0, gc_interval_s=1e6))

@@ -59,7 +59,17 @@ def test_maintenance_evicts_only_spare_copies_when_another_program_fills_disk() 
     async def test(world: SimCluster) -> None:
         await store_last_and_spare_copies(world)
         fill_disk(world, "n1", MIN_FREE - SIZE // 2)
-        assert len((await world.run_on_node("n1", lambda node: node.gc(dry_run=True))).removed) == 1
+        assert (
+            len(
+                (
+                    await world.run_on_node(
+                        "n1",
+                        lambda node: node.services.sweeper.sweep_and_collect_garbage(dry_run=True),
+                    )
+                ).removed
+            )
+            == 1
+        )
         await trio.sleep(1.5 * STORE.gc_interval_s)
         assert list_complete(world, "n1") == ["b", "last"]
         fill_disk(world, "n1", SIZE)

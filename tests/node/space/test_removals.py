@@ -73,7 +73,9 @@ def test_removal_of_last_copy_is_logged_with_reason(caplog: pytest.LogCaptureFix
         for content in (b"new", b"newer"):
             await world.import_content("n0", "replaced", 0, content=content, replace=True)
         await trio.sleep(20.0)
-        await world.run_on_node("n0", lambda node: node.gc(dry_run=False))
+        await world.run_on_node(
+            "n0", lambda node: node.services.sweeper.sweep_and_collect_garbage(dry_run=False)
+        )
 
     caplog.set_level(logging.INFO, "gossipcache.audit")
     with patch.object(reconciler, "SUPERSEDED_IDLE_TTL_S", 10):
