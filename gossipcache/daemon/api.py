@@ -1,7 +1,7 @@
 """The dispatcher of the control API, which enforces what the request types declare.
 
 To add an endpoint, declare its request in `gossipcache.requests`, and list it in
-`handlers.HANDLERS`. It is restricted to administrators unless it declares another `required_role`.
+`handlers.routes`. It is restricted to administrators unless it declares another `required_role`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,9 @@ from typing import Any
 import trio
 from msgspec.structs import replace
 
-from gossipcache.daemon.handlers import HANDLERS, ApiCall, decode_json_object
+from gossipcache.daemon.handlers.call import ApiCall
+from gossipcache.daemon.handlers.request_body import decode_json_object
+from gossipcache.daemon.handlers.routes import HANDLERS
 from gossipcache.errors import (
     GossipcacheError,
     NotFound,

@@ -451,7 +451,7 @@ def test_passed_descriptor_is_closed_before_response(
         await trio.sleep(0.1)
         close()
 
-    monkeypatch.setattr("gossipcache.daemon.handlers.close_in_thread", close_late)
+    monkeypatch.setattr("gossipcache.daemon.handlers.request_body.close_in_thread", close_late)
     path = tmp_path / "f"
     path.write_bytes(b"data")
     import_path(client, ImportRequest(path, "x"))

@@ -8,7 +8,7 @@ import pytest
 from msgspec import inspect
 
 from gossipcache.client.transport.api import ControlClient
-from gossipcache.daemon.handlers import HANDLERS
+from gossipcache.daemon.handlers.routes import HANDLERS
 from gossipcache.errors import NotPermitted
 from gossipcache.requests import Request
 from tests.control import call_api

@@ -13,7 +13,7 @@ import pytest
 from bench.netns import GOSSIPCACHE_COMMAND
 from gossipcache import Cache
 from gossipcache.client.transport.api import ControlClient
-from gossipcache.daemon.handlers import HANDLERS
+from gossipcache.daemon.handlers.routes import HANDLERS
 from gossipcache.errors import NotPermitted
 from gossipcache.home.directory import Home
 from gossipcache.home.identity import read_credentials

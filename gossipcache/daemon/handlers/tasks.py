@@ -1,0 +1,143 @@
+"""The handlers that describe, claim and place tasks, and send the client no content."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import trio
+from msgspec.structs import replace
+
+from gossipcache import requests
+from gossipcache.daemon.handlers.call import ApiCall
+from gossipcache.daemon.handlers.progress_stream import stream_operation
+from gossipcache.httpd.ndjson import encode_line
+from gossipcache.model import results
+from gossipcache.model.ids import is_listed
+from gossipcache.model.results import ProgressCallback
+from gossipcache.node.copies.roles import find_copy_role
+from gossipcache.node.names.resolver import get_inner_path
+from gossipcache.system.filesystem import list_parent_paths, list_top_names
+from gossipcache.transfer.download.manager import DOWNLOAD_LINGER_S
+
+
+async def list_tasks(call: ApiCall, request: requests.ListRequest) -> Any:
+    """Serve a `ListRequest`, or the `LocalListRequest` that shares its route."""
+    if request.all:
+        after = None if request.after_name is None else (request.after_name, request.after_tag)
+        page = await call.node.list_cluster_tasks(request.prefix, after)
+        listed = [task for task in page.entries if is_listed(task.name, task.retention)]
+        return replace(page, entries=tuple(listed))
+    # Decoding every manifest of a large store would stall the event loop for seconds.
+    maintenance = call.node.services.maintenance
+    stored = await trio.to_thread.run_sync(maintenance.list_tasks, request.prefix)
+    return {"entries": [task for task in stored if is_listed(task.name, task.retention)]}
+
+
+async def stat_task(call: ApiCall, request: requests.StatRequest) -> results.StatResult:
+    describe = call.node.stat if request.holders else call.node.look_up
+    return await describe(request.task, local=request.local, timeout_s=request.timeout_s)
+
+
+async def resolve_task(call: ApiCall, request: requests.ResolveRequest) -> results.ResolveResult:
+    signed = await call.node.resolve(request.task, local=request.local, timeout_s=request.timeout_s)
+    manifest, path = signed.manifest, get_inner_path(request.task, signed)
+    size, kind = manifest.content_size, "tree" if manifest.kind == "tree" else "file"
+    # Reading the listing starts a download, and a running download takes no patch.
+    origin = call.node.services.fetcher.find_origin(signed)
+    paths: list[bytes] = []
+    mask = 0
+    if path or (request.top_names and kind == "tree"):
+        async with (
+            call.node.services.inspector.guard_read(request.task, is_needed=request.fails_fast),
+            call.node.open_reader(
+                request.task,
+                resolved=signed,
+                prefetch=False,
+                may_evict=False,
+                linger_s=DOWNLOAD_LINGER_S if request.linger else 0,
+                local=request.local,
+                timeout_s=request.timeout_s,
+            ) as reader,
+        ):
+            size, kind = reader.content_size, reader.kind
+            if request.top_names and kind == "tree":
+                paths = [entry.path for entry in reader.entries]
+                mask = reader.directory_masks.get(b"", 0)
+    services, role = call.node.services, None
+    if request.copy_role:
+        me = services.members.node_id
+        role = await find_copy_role(services.catalog, services.scheduler_client, signed, {me})
+    return results.ResolveResult(
+        size=size,
+        digest=manifest.digest,
+        kind=kind,
+        version=manifest.generation,
+        blob_id=signed.blob_id.hex(),
+        path=path,
+        top_names=list_top_names(paths),
+        origin=origin,
+        parent_paths=list_parent_paths(paths) if paths else (),
+        mask=mask,
+        copy_role=role,
+    )
+
+
+async def push_task(call: ApiCall, request: requests.PushRequest) -> None:
+    await stream_operation(call, lambda progress: call.node.push(request, progress=progress))
+
+
+async def claim_task(call: ApiCall, request: requests.ClaimRequest) -> None:
+    """Respond that the task exists, or let the client create it until it disconnects."""
+
+    leave_queue = partial(call.node.request_queue.leave, call.exchange.job)
+
+    async def hold_claim(if_digest: str | None) -> None:
+        leave_queue()
+        await call.exchange.write(encode_line({"result": results.ClaimResult(False, if_digest)}))
+        await trio.sleep_forever()
+
+    async def wait(progress: ProgressCallback) -> results.ClaimResult:
+        def report_wait(event: results.Progress) -> None:
+            leave_queue()
+            progress(event)
+
+        warning = await call.node.services.once.create_once(
+            request.task, hold_claim, timeout_s=request.timeout_s, progress=report_wait
+        )
+        return results.ClaimResult(True, warning=warning)
+
+    # A claim ends only after its holder's import, which needs another connection.
+    with call.exchange.count_as_paused():
+        await stream_operation(call, wait)
+
+
+async def list_files(
+    call: ApiCall, request: requests.FilesRequest
+) -> tuple[results.DirectoryFile, ...]:
+    async with call.node.open_reader(
+        request.task, prefetch=False, may_evict=False, timeout_s=request.timeout_s
+    ) as reader:
+        return await reader.list_files()
+
+
+async def locate_file(call: ApiCall, request: requests.LocationRequest) -> results.StoredLocation:
+    async with call.node.open_reader(
+        request.task,
+        path=request.path,
+        prefetch=False,
+        may_evict=False,
+        linger_s=0,
+        local=True,
+        timeout_s=request.timeout_s,
+    ) as reader:
+        return await reader.locate_in_store()
+
+
+async def pin_task(call: ApiCall, request: requests.PinRequest) -> None:
+    await stream_operation(call, lambda progress: call.node.pin(request, progress=progress))
+
+
+async def unpin_task(call: ApiCall, request: requests.UnpinRequest) -> results.UnpinResult:
+    await call.node.services.pins.unpin(request.task)
+    return results.UnpinResult(request.task.cid, request.task.tag)
