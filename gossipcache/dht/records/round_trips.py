@@ -2,6 +2,10 @@
 
 On a busy machine, every request outlasts a fixed timeout. Each retry then adds to the load, until
 the node finishes nothing at all.
+
+`net.round_trips` measures how long one node takes to answer. This measures how long records take,
+which includes a coordinator's wait for the other replicas. Charging that wait to the coordinator
+would delay the failover from it long after the load has passed.
 """
 
 from __future__ import annotations

@@ -53,6 +53,26 @@ async def test_batch_fails_over_when_its_scheduler_is_declared_dead(
         assert await peer.read("task 1") == manifests[1].manifest.digest
 
 
+async def test_read_fails_over_when_coordinator_of_slow_write_hangs(autojump_clock):
+    async with open_cluster(3) as cluster:
+        peer = cluster.add(is_scheduler=False)
+        handlers = [node.links.handlers for node in cluster.nodes[:3]]
+        originals = [dict(table) for table in handlers]
+        for table in handlers:
+            for kind in (PaxosPrepareRequest, PaxosAcceptRequest):
+                table[kind] = partial(handle_slowly, table[kind])
+        manifests = peer.make_manifests(20)
+        await peer.publish_many(manifests)
+        for table, original in zip(handlers, originals, strict=True):
+            table.update(original)
+        await trio.sleep(6 * HALF_LIFE_S)
+        sent = cluster.board.sent
+        (coordinator,) = (to for _, to, item in sent if isinstance(item, WriteRecordsRequest))
+        cluster.board.silence(coordinator)
+        for index, signed in enumerate(manifests):
+            assert await peer.read(f"task {index}") == signed.manifest.digest
+
+
 async def test_timeout_follows_slow_response_and_then_decays(autojump_clock: MockClock) -> None:
     estimator = RoundTripEstimator()
 
