@@ -60,7 +60,7 @@ def test_survivor_warns_until_other_machine_is_forgotten(
         exported = survivor.run("export", "model", str(tmp_path / "out"), "--json")
         assert json.loads(exported.stdout)["warnings"] == [warning]
         assert (tmp_path / "out").read_bytes() == new.read_bytes()
-        for command in (("stat", "model"), ("history", "model"), ("ls", "--all")):
+        for command in (("stat", "model"), ("history", "model"), ("ls",)):
             assert survivor.run(*command).stderr == f"warning: {warning}\n"
         several = survivor.run("import", "--copies", "2", str(old), str(new))
         assert (several.returncode, several.stderr) == (0, f"warning: {warning}\n")

@@ -81,7 +81,7 @@ class Fleet:
 
     def wait_until_repaired(self) -> None:
         def has_copies() -> bool:
-            tasks = run(self.live[-1], "ls", "--all")["entries"]
+            tasks = run(self.live[-1], "ls")["entries"]
             return all(sum(h["name"] in live for h in task["holders"]) >= 2 for task in tasks)
 
         live = {machine.name for machine in self.live}
