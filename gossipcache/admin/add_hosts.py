@@ -306,7 +306,7 @@ class Enrollment:
             if self.failed_upgrade:
                 raise Conflict(
                     f"not upgraded, because {self.failed_upgrade} has failed",
-                    f"run 'gossipcache node logs' on {self.failed_upgrade}",
+                    f'run "gossipcache node logs" on {self.failed_upgrade}',
                 )
             status.state = "upgrading"
             try:
@@ -334,7 +334,7 @@ class Enrollment:
                 case other:
                     raise make_unexpected_error(other)
         raise TimedOut(
-            "timed out waiting for its node", f"run 'gossipcache doctor' on {status.host}"
+            "timed out waiting for its node", f'run "gossipcache doctor" on {status.host}'
         )
 
     def _record_enrollment(self, status: MemberStatus, enrolled: Enrolled) -> None:
@@ -351,7 +351,7 @@ class Enrollment:
 
 def _make_other_cluster_error(host: str) -> Conflict:
     return Conflict(
-        "it is a member of another cluster", f"run 'gossipcache cluster leave' on {host} first"
+        "it is a member of another cluster", f'run "gossipcache cluster leave" on {host} first'
     )
 
 

@@ -133,7 +133,7 @@ def _summarize_failures(failures: dict[Address, OSError | GossipcacheError]) -> 
         if isinstance(failure, Busy):
             return TimedOut(
                 f"cannot join the cluster: {failure.message}",
-                "run 'gossipcache doctor' on a member, do what it suggests, and try again",
+                'run "gossipcache doctor" on a member, do what it suggests, and try again',
             )
     reasons = [f"{address}: {_describe_failure(error)}" for address, error in failures.items()]
     listed = reasons[:_MAX_REPORTED_FAILURES]
@@ -344,7 +344,7 @@ def _send_enrollment_request(stream: ssl.SSLSocket, request: Message, response_t
     return response
 
 
-_NEW_INVITE_HINT = "run 'gossipcache cluster invite' on a scheduler to get a new invite token"
+_NEW_INVITE_HINT = 'run "gossipcache cluster invite" on a scheduler to get a new invite token'
 
 
 def _receive_exactly(stream: ssl.SSLSocket, size: int, deadline: float) -> bytes:

@@ -44,7 +44,7 @@ def accept_settings(local: LocalHome, offered: Mapping[str, str]) -> SettingValu
         if key == LISTEN_KEY and not can_bind(parse_address(value)):
             local.warn(
                 f"cannot start a gateway on {value}: the address is in use",
-                "run 'gossipcache node restart --gateway HOST:PORT' there",
+                'run "gossipcache node restart --gateway HOST:PORT" there',
             )
         elif key == BUCKETS_KEY and find_spec("botocore") is None:
             local.warn(f"cannot mirror {value}: botocore is not installed there")

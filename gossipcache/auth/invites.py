@@ -72,7 +72,7 @@ class InviteToken:
     addresses: tuple[Address, ...]
 
 
-_NEW_INVITE_HINT = "run 'gossipcache cluster invite' on a scheduler to get a new token"
+_NEW_INVITE_HINT = 'run "gossipcache cluster invite" on a scheduler to get a new token'
 
 
 def sign_invite_claims(signing_key: Identity, claims: InviteClaims) -> bytes:
@@ -135,7 +135,7 @@ def parse_invite_token(text: str) -> InviteToken:
     except ValueError as error:
         raise UsageError(
             "invalid invite token: mistyped or incomplete",
-            "run 'gossipcache cluster invite' on a member, and pass the entire 'gc1-...' token or"
+            "run \"gossipcache cluster invite\" on a member, and pass the entire 'gc1-...' token or"
             " the path of a file that contains it",
         ) from error
 

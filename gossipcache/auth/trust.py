@@ -50,7 +50,9 @@ if TYPE_CHECKING:
 
 MAX_CACHED_ADMISSIONS = 50_000
 """More than the member table holds, because the admissions of members are never evicted."""
-REJOIN_HINT = "run 'gossipcache cluster invite' on a scheduler, then 'gossipcache join TOKEN' here"
+REJOIN_HINT = (
+    "run \"gossipcache cluster invite\" on a scheduler, then 'gossipcache join TOKEN' here"
+)
 CLUSTER_ID_BYTES = 8
 FOUNDER_INVITE_ID = bytes(INVITE_ID_BYTES)
 """The invite ID of the node that created the cluster."""

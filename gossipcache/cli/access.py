@@ -186,7 +186,7 @@ def _warn_about_sole_copies(
         options.warn(
             f"{format_task_names(lost)} will become unavailable: the only copies are on"
             f" {', '.join(sorted(leaving))}",
-            "run 'gossipcache node drain' on those machines first, or export the files here",
+            'run "gossipcache node drain" on those machines first, or export the files here',
         )
     return bool(lost)
 
@@ -214,7 +214,7 @@ def recover_command(options: GlobalOptions, /, file: str, may_prompt: bool, **fl
         if parse_node_id(node_id) is None:
             raise UsageError(
                 f"invalid node ID: {node_id!r}",
-                "run 'gossipcache status -v' on the machine that you want to trust",
+                'run "gossipcache status -v" on the machine that you want to trust',
             )
     client = ControlClient(options.home)
     if request.without:

@@ -88,7 +88,7 @@ async def running_node(
         if admission is None or admission.node_id != identity.node_id:
             raise NotPermitted(
                 f"credentials in {home.credentials_path} do not match the key in {home.key_path}",
-                "run 'gossipcache cluster invite' on a member, then run the printed command here",
+                'run "gossipcache cluster invite" on a member, then run the printed command here',
             )
     config = settings.to_node_config(home.path, host_name=platform.node(), networked=networked)
     config = replace(config, build=compute_build_id())

@@ -102,8 +102,8 @@ class AccessPolicy:
         if self.tokens is not None:
             return
         hint = (
-            "run 'gossipcache node restart --gateway-tokens FILE' on the gateway's machine, and use"
-            " a token with write access"
+            'run "gossipcache node restart --gateway-tokens FILE" on the gateway\'s machine,'
+            " and use a token with write access"
         )
         if _is_proxied(exchange.request):
             raise NotPermitted("cannot write through a proxy: the gateway has no tokens", hint)

@@ -185,7 +185,7 @@ def check_network_settings(settings: Settings, *, in_cluster: bool) -> None:
     if exposed and not in_cluster:
         raise NotPermitted(
             f"cannot use {exposed[0]}: a standalone node can only use loopback addresses",
-            "run 'gossipcache cluster init' on one machine, then run the command that it prints"
+            'run "gossipcache cluster init" on one machine, then run the command that it prints'
             " on the others",
         )
     own: Address = settings["advertise"] or settings["listen"]

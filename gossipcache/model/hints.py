@@ -1,7 +1,12 @@
-"""Write shell commands into hints, so that they work as printed."""
+"""Write shell commands into hints, so that they work as printed.
+
+A command for this machine stands in single quotes, and the CLI adds its own `--home` to it. A
+command for another machine stands in double quotes, because that machine has its own home.
+"""
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Sequence
 
@@ -9,14 +14,17 @@ _QUOTED_WORD = r"""'[^']*'(?:"'"'[^']*')*"""
 """What `shlex.quote` returns for a word that needs quotes."""
 COMMAND_PATTERN = rf"'gossipcache((?: (?:[^\s']+|{_QUOTED_WORD}))+)'"
 """Matches a command in a hint. The group holds its arguments, each with a space before it."""
+REMOTE_COMMAND_PATTERN = rf'"gossipcache((?: (?:[^\s\'"]+|{_QUOTED_WORD}))+)"'
+"""The same, for a command that is meant for another machine."""
 
 LONGER_TIMEOUT_HINT = "try again, or increase `timeout_s`"
 """Only for a timeout that the caller has chosen, because many commands have none."""
-UPGRADE_HINT = "run 'gossipcache cluster add --upgrade' on the machine with the newest build"
+UPGRADE_HINT = 'run "gossipcache cluster add --upgrade" on the machine with the newest build'
 
 
-def has_command(hint: str) -> bool:
-    return "'gossipcache " in hint
+def mark_as_remote(text: str) -> str:
+    """Mark the commands in `text` as meant for another machine."""
+    return re.sub(COMMAND_PATTERN, r'"gossipcache\1"', text)
 
 
 def format_command(command: str, *operands: str, tag: str = "", options: Sequence[str] = ()) -> str:

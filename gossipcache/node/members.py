@@ -14,7 +14,7 @@ from gossipcache.auth.invites import MAX_TOKEN_ADDRESSES
 from gossipcache.auth.trust import TrustStore
 from gossipcache.dht.membership.service import MembershipService
 from gossipcache.errors import GossipcacheError, NodeUnreachable, NotFound, NotPermitted
-from gossipcache.model.hints import UPGRADE_HINT, format_command
+from gossipcache.model.hints import UPGRADE_HINT, format_command, mark_as_remote
 from gossipcache.model.ids import Address, NodeId, TaskId, parse_node_id
 from gossipcache.model.results import DownloadSource
 from gossipcache.model.timeouts import BULK_RPC_TIMEOUT_S, RPC_TIMEOUT_S
@@ -64,7 +64,7 @@ class Members:
         assert claims is not None
         trust.authorize(claims)  # A revoked node gets that as the reason.
         prefixes = " or ".join(map(repr, trust.list_prefixes(me)))
-        invite = format_command("cluster invite", options=("--write", task.cid))
+        invite = mark_as_remote(format_command("cluster invite", options=("--write", task.cid)))
         hint = f"run the command on a trusted member, or run {invite} there and join again"
         if publisher is not None and trust.may_write(me, task.cid, None):
             cause = f"{self.get_name(publisher)} published it, and this node is not trusted"

@@ -29,8 +29,8 @@ from tests.gateway.conftest import write_token_file
 
 pytestmark = pytest.mark.slow
 
-EXPORT = "client/export/*.py files/materialize.py files/leftovers.py files/old_files.py"
-IMPORT = "client/api.py client/tree_import.py files/scan.py"
+EXPORT = "client/commands/export/*.py files/materialize.py files/leftovers.py files/old_files.py"
+IMPORT = "client/commands/import_/command.py client/commands/import_/tree.py files/scan.py"
 ARGUMENT = r"(?<!omit )(?<!it with )`(\w+)=[^`]+`"
 """To "import it with" an option is to use another command."""
 ADVICE_ONLY = ("REMOVE_FIRST_HINT", "format_exclusions")

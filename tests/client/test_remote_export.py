@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from gossipcache import AsyncCache, Cache, Progress
+from gossipcache.cli.output import adapt_to_shell
 from gossipcache.errors import (
     Conflict,
     NodeUnreachable,
@@ -39,7 +40,7 @@ def export(lab: Lab, *arguments: str, exit_code: int = 0) -> list[dict[str, Any]
 
 
 def follow_hint(lab: Lab, row: dict[str, Any], machine: str = "here") -> None:
-    (command,) = re.findall(COMMAND_PATTERN, row["error"]["hint"])
+    (command,) = re.findall(COMMAND_PATTERN, adapt_to_shell(row["error"]["hint"], None))
     assert lab.run(machine, *shlex.split(command)).returncode == 0
 
 

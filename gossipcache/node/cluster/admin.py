@@ -210,7 +210,7 @@ class ClusterAdmin:
         if not (is_granted or is_used):
             raise NotFound(
                 f"cannot revoke {name}: this cluster has no invite with this ID",
-                f"compare it with the ID that 'gossipcache cluster invite' printed, or {recover}",
+                f'compare it with the ID that "gossipcache cluster invite" printed, or {recover}',
             )
 
 

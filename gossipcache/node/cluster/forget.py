@@ -69,7 +69,7 @@ class ForgetService:
         if online:
             raise Conflict(
                 f"cannot forget {', '.join(online)}: still online",
-                f"run 'gossipcache node drain' on {online[0]} to remove it safely",
+                f'run "gossipcache node drain" on {online[0]} to remove it safely',
             )
         self._check_no_other_offline_member(nodes)
         named = tuple(NamedNode(node.hex(), self.members.get_name(node)) for node in nodes)

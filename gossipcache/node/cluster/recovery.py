@@ -370,5 +370,5 @@ class _Recovery:
 def _make_concurrent_recovery_error() -> Conflict:
     return Conflict(
         "cannot recover: another node is recovering the cluster too",
-        "wait a minute, then check 'gossipcache members' on that node",
+        'wait a minute, then check "gossipcache members" on that node',
     )

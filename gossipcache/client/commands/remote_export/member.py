@@ -24,7 +24,7 @@ from gossipcache.home.default_home import resolve_home
 from gossipcache.home.identity import read_credentials
 from gossipcache.home.login_shell import check_no_hidden_node
 from gossipcache.home.system_node import has_system_node
-from gossipcache.model.hints import format_command, has_command
+from gossipcache.model.hints import format_command, mark_as_remote
 from gossipcache.model.results import ExportResult, Progress
 from gossipcache.requests import ExportRequest, PolicyRequest, StatusRequest
 from gossipcache.ssh.channel import SenderChannel
@@ -63,8 +63,9 @@ def serve_export(channel: SenderChannel, message: Export) -> None:
     try:
         result = _export(channel, client, job)
     except GossipcacheError as error:
-        if has_command(error.hint):  # The user would otherwise run it on the wrong machine.
-            error.hint = f"on {message.host}: {error.hint}"
+        remote_hint = mark_as_remote(error.hint)
+        if remote_hint != error.hint:  # The user would otherwise run it on the wrong machine.
+            error.hint = f"on {message.host}: {remote_hint}"
         raise
     for warning in result.warnings:
         channel.warn(warning)
@@ -84,7 +85,7 @@ def _check_member(client: ControlClient, job: ExportJob, host: str) -> None:
     check_no_hidden_node(client.home)
     hint = f"run {format_command('cluster add', host)}"
     if credentials is not None:
-        hint = f"run 'gossipcache cluster leave' on {host}, and then {hint}"
+        hint = f'run "gossipcache cluster leave" on {host}, and then {hint}'
     raise NotPermitted("it is not a member of this cluster", hint)
 
 
