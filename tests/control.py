@@ -5,7 +5,8 @@ from __future__ import annotations
 from contextlib import closing
 from typing import Any
 
-from gossipcache.client.transport.api import ControlClient, Fields, _parse_json_object
+from gossipcache.client.transport.api import ControlClient, Fields
+from gossipcache.client.transport.responses import parse_json_object
 
 
 def call_api(
@@ -19,4 +20,4 @@ def call_api(
 ) -> dict[str, Any]:
     """Send a request as it is, and return its JSON response undecoded."""
     with closing(client._send_http(method, path, query, body, timeout_s=timeout_s)) as response:
-        return _parse_json_object(response.read())
+        return parse_json_object(response.read())

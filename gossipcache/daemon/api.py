@@ -19,8 +19,9 @@ from gossipcache.daemon.handlers.request_body import decode_json_object
 from gossipcache.daemon.handlers.routes import HANDLERS
 from gossipcache.errors import (
     GossipcacheError,
-    NotFound,
     NotPermitted,
+    UnknownPath,
+    UnknownRequest,
     UsageError,
     make_queue_timeout_error,
 )
@@ -142,5 +143,5 @@ def _find_route(request: HttpRequest) -> tuple[type[Request[Any]], dict[str, str
         return request_type, parameters
     methods = [route.split()[0] for route in _REQUEST_TYPES if route.split()[1] == path]
     if methods:
-        raise UsageError(f"method not allowed: {request.method}", f"use {' or '.join(methods)}")
-    raise NotFound(f"no such path: /{'/'.join(request.path)}", "see the control API reference")
+        raise UnknownRequest(f"method not allowed: {request.method}", f"use {' or '.join(methods)}")
+    raise UnknownPath(f"no such path: /{'/'.join(request.path)}")

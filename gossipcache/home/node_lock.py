@@ -114,6 +114,14 @@ def find_running_node(home: Home) -> RunningNode | None:
     return read_running_node(home) if is_locked(home) else None
 
 
+def is_outdated(home: Home) -> bool:
+    """Return whether a node of another build is running in `home`."""
+    from gossipcache.system.build import compute_build_id  # BLAKE3 is slow to import.
+
+    running = find_running_node(home)
+    return running is not None and running.build_id != compute_build_id()
+
+
 def find_lock_holder(home: Home) -> ProcessIdentity | None:
     """Return the process that holds the node lock, even if its node is still starting.
 

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from gossipcache.errors import InternalError, UnsupportedVersion
+from gossipcache.errors import InternalError, UnsupportedVersion, UsageError
 from gossipcache.requests import Request, StatRequest
 from tests.cli.conftest import RunCli
 from tests.embedded import EmbeddedDaemon
@@ -51,6 +51,16 @@ def test_unexpected_exception_is_a_bug_only_when_builds_match(
     run: RunCli, daemon: EmbeddedDaemon, monkeypatch: pytest.MonkeyPatch, is_outdated: bool
 ) -> None:
     monkeypatch.setattr(StatRequest, "to_parameters", Mock(side_effect=AssertionError))
-    monkeypatch.setattr("gossipcache.admin.lifecycle.is_outdated", lambda _home: is_outdated)
+    monkeypatch.setattr("gossipcache.home.node_lock.is_outdated", lambda _home: is_outdated)
     expected = UnsupportedVersion if is_outdated else InternalError
+    assert run("--json", "stat", "model").error["code"] == expected.code
+
+
+@pytest.mark.parametrize("is_outdated", [False, True])
+def test_usage_error_names_other_build_only_when_node_is_outdated(
+    run, daemon, monkeypatch, is_outdated
+):
+    monkeypatch.setattr(StatRequest, "from_parameters", Mock(side_effect=UsageError("refused")))
+    monkeypatch.setattr("gossipcache.client.transport.api.is_outdated", lambda _home: is_outdated)
+    expected = UnsupportedVersion if is_outdated else UsageError
     assert run("--json", "stat", "model").error["code"] == expected.code

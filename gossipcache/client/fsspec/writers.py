@@ -13,7 +13,7 @@ from weakref import ref
 
 from gossipcache.client.fsspec.errors import translate_write_errors
 from gossipcache.client.library.file import EntryWriter, find_text_wrappers
-from gossipcache.client.transport.api import Upload
+from gossipcache.client.transport.responses import Upload
 from gossipcache.client.transport.warnings import warning_handler
 from gossipcache.errors import (
     Conflict,

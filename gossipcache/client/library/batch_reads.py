@@ -10,6 +10,7 @@ from gossipcache.client.transport.api import ControlClient
 from gossipcache.client.transport.deadline import Deadline
 from gossipcache.errors import (
     GossipcacheError,
+    NotFound,
     TimedOut,
     UnsupportedVersion,
     UsageError,
@@ -42,7 +43,7 @@ def read_files(
             outcomes[valid[position]] = outcome
     except TimedOut as error:  # The files that have arrived are still of use.
         return [outcomes.get(index, error) for index in range(len(files))]
-    except UnsupportedVersion:
+    except (UnsupportedVersion, NotFound):  # A missing file is an outcome, so this is the route.
         outcomes |= _read_without_batch(client, request, {index: files[index] for index in valid})
     return [outcomes[index] for index in range(len(files))]
 

@@ -18,13 +18,10 @@ from msgspec.structs import replace
 
 from gossipcache.client.commands.import_.sources import add_file_attributes
 from gossipcache.client.library.arguments import require_byte_view
-from gossipcache.client.transport.api import (
-    ContentStream,
-    ControlClient,
-    Upload,
-)
+from gossipcache.client.transport.api import ControlClient
 from gossipcache.client.transport.caller_errors import raise_if_callers
 from gossipcache.client.transport.deadline import Deadline
+from gossipcache.client.transport.responses import ContentStream, Upload
 from gossipcache.errors import Conflict, GossipcacheError, Interrupted, IsDirectory, TimedOut
 from gossipcache.model.ids import is_sha256_cid
 from gossipcache.model.results import ContentResult, ImportResult

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from copy import copy
 from threading import Event
 from types import MappingProxyType
@@ -23,13 +23,20 @@ from gossipcache.client.transport.deadline import Deadline, ResponseDeadline
 from gossipcache.client.transport.http import (
     ConnectionPool,
     HttpConnection,
-    HttpResponse,
-    MalformedResponse,
     StaleConnection,
+)
+from gossipcache.client.transport.responses import (
+    ApiResponse,
+    ContentStream,
+    Upload,
+    decode_result,
+    make_other_build_error,
+    map_connection_errors,
+    parse_json_object,
+    parse_line,
 )
 from gossipcache.client.transport.warnings import warning_handler
 from gossipcache.errors import (
-    ConnectionLost,
     EntryNotFound,
     GossipcacheError,
     Interrupted,
@@ -37,23 +44,22 @@ from gossipcache.errors import (
     NotPermitted,
     QuorumLost,
     TimedOut,
-    UnsupportedVersion,
+    UnknownPath,
+    UnknownRequest,
     UsageError,
     from_code,
 )
 from gossipcache.home.directory import Home
-from gossipcache.home.node_lock import check_not_used_by_other_host
+from gossipcache.home.node_lock import check_not_used_by_other_host, is_outdated
 from gossipcache.home.system_node import explain_missing_node
 from gossipcache.model.fields import JsonObject
 from gossipcache.model.ids import encode_task_name
 from gossipcache.model.results import (
     ClaimResult,
     ClusterTasks,
-    ContentResult,
     EntryVersion,
     FetchResult,
     ImportResult,
-    Progress,
     ProgressCallback,
 )
 from gossipcache.model.warnings import OFFLINE_CAUSE
@@ -86,17 +92,9 @@ FRAMED_TYPE = "application/vnd.gossipcache.framed"
 RESPONSE_GRACE_S = 5.0
 """Extra time on top of the node's timeout, so that the node can report the timeout itself."""
 MIN_RETRY_DELAY_S, MAX_RETRY_DELAY_S = 0.02, 0.5
-COPY_BUFFER_BYTES = 1024 * 1024
 CONNECT_TIMEOUT_S = 10.0
 """For how long we try again while the backlog of the node's socket is full."""
 _SEND_ACTION = "send a request to the node"
-_UNKNOWN_REQUEST_MESSAGES = (
-    "unknown parameter",
-    "invalid parameter: object missing",
-    "no such path",
-    "method not allowed",
-)
-"""How a node refuses a request that it does not declare. Older builds have no code for that."""
 
 
 class ControlClient:
@@ -197,8 +195,8 @@ class ControlClient:
         """
         with closing(self._start(request, timeout_s=timeout_s, fds=fds)) as response:
             if request.reports_progress:
-                return _decode_result(type(request), response.read_result(on_progress))
-            return _decode_result(type(request), _parse_json_object(response.read()))
+                return decode_result(type(request), response.read_result(on_progress))
+            return decode_result(type(request), parse_json_object(response.read()))
 
     def list_cluster_tasks(self, prefix: str) -> ClusterTasks:
         """List all the tasks in the cluster whose names start with `prefix`."""
@@ -249,7 +247,7 @@ class ControlClient:
 
         fds = [] if scratch_fd is None else [scratch_fd]
         with closing(self._start(request, fds=fds)) as response:
-            result = _decode_result(FetchRequest, response.read_interim_result(on_progress))
+            result = decode_result(FetchRequest, response.read_interim_result(on_progress))
             if result.is_verified:
                 response.finish()
             yield result, response.take_fds(), wait_until_verified
@@ -263,7 +261,7 @@ class ControlClient:
         Unless it exists, other callers wait until we leave the block.
         """
         with closing(self._start(request)) as response:
-            result = _decode_result(ClaimRequest, response.read_interim_result(on_progress))
+            result = decode_result(ClaimRequest, response.read_interim_result(on_progress))
             if result.exists:
                 response.finish()
             yield result
@@ -277,8 +275,8 @@ class ControlClient:
         headers = {"Content-Type": OCTET_STREAM_TYPE, "Accept": accept}
         with closing(self._start(request, headers, data)) as response:
             if on_progress is None:
-                return _decode_result(ImportRequest, _parse_json_object(response.read()))
-            return _decode_result(ImportRequest, response.read_result(on_progress))
+                return decode_result(ImportRequest, parse_json_object(response.read()))
+            return decode_result(ImportRequest, response.read_result(on_progress))
 
     def upload(
         self,
@@ -322,9 +320,9 @@ class ControlClient:
             while line.entry is not None:
                 outcome: R | GossipcacheError
                 try:
-                    outcome = _decode_result(type(entries[line.entry][0]), line.get_result())
+                    outcome = decode_result(type(entries[line.entry][0]), line.get_result())
                 except GossipcacheError as error:
-                    outcome = _explain_refusal(error)
+                    outcome = self._explain_refusal(error)
                 yield line.entry, outcome, b"".join(response.iter_bytes(line.bytes or 0))
                 line = response.read_line()
             line.get_result()
@@ -407,7 +405,7 @@ class ControlClient:
         *,
         is_open_ended: bool = False,
         **options: Any,
-    ) -> _ApiResponse:
+    ) -> ApiResponse:
         """Send `request` to its route. `options` are those of `_send_http`."""
         method, path = request.route.split()
         parameters = self._to_parameters(request)
@@ -428,10 +426,19 @@ class ControlClient:
                 return self._send_http(method, path, parameters, content, headers, **options)
             except GossipcacheError as error:
                 dispensable = parameters.keys() & request.dispensable
-                if not (dispensable and error.message.startswith(_UNKNOWN_REQUEST_MESSAGES)):
-                    raise _explain_refusal(error) from error.__cause__
+                if not (dispensable and error.code in (UnknownRequest.code, UsageError.code)):
+                    raise self._explain_refusal(error) from error.__cause__
                 for name in dispensable:
                     del parameters[name]
+
+    def _explain_refusal(self, error: GossipcacheError) -> GossipcacheError:
+        """Name the cause if the node does not know a `Request`, as one of our build would."""
+        if error.code in (UnknownRequest.code, UnknownPath.code):
+            return make_other_build_error(error.message)
+        # A node that predates these codes calls an unknown parameter a usage error.
+        if error.code == UsageError.code and is_outdated(self.home):
+            return make_other_build_error(error.message)
+        return error
 
     def _send_http(
         self,
@@ -445,7 +452,7 @@ class ControlClient:
         grace_s: float = 0.0,
         fds: Sequence[int] = (),
         expect_continue: bool = False,
-    ) -> _ApiResponse:
+    ) -> ApiResponse:
         """Send a request, retrying on stale connections, and raise if the response is an error.
 
         A mapping in `body` is sent as JSON. For `expect_continue`, see `Upload`. The response may
@@ -464,7 +471,7 @@ class ControlClient:
             try:
                 if self.is_aborted:
                     raise NodeUnreachable("the request was cancelled")
-                with _map_connection_errors():
+                with map_connection_errors():
                     http_response = connection.send_request(
                         method,
                         target,
@@ -480,11 +487,11 @@ class ControlClient:
                 self._release_connection(connection, reusable=False)
                 raise
             else:
-                response = _ApiResponse(connection, http_response, self._release_connection)
+                response = ApiResponse(connection, http_response, self._release_connection)
                 if http_response.status < 400:
                     return response
                 with closing(response):
-                    _parse_line(response.read()).get_result()
+                    parse_line(response.read()).get_result()
                 raise NodeUnreachable(
                     f"unexpected HTTP status from the node: {http_response.status}"
                 )
@@ -517,222 +524,6 @@ class ControlClient:
             ) from error
 
 
-@contextmanager
-def _map_connection_errors() -> Iterator[None]:
-    """Translate socket and HTTP errors into `ConnectionLost`."""
-    try:
-        yield
-    except (OSError, MalformedResponse) as error:
-        raise _convert_connection_error(error) from error
-
-
-def _convert_connection_error(error: OSError | MalformedResponse) -> ConnectionLost:
-    if isinstance(error, OSError):
-        raise_if_callers(error)
-    return ConnectionLost("lost the connection to the node", "run 'gossipcache node logs'")
-
-
-class _Failure(msgspec.Struct):
-    code: str
-    message: str
-    hint: str = ""
-
-
-class _Line(msgspec.Struct):
-    """One line of a streamed response, or the body of an error response."""
-
-    progress: Progress | None = None
-    result: JsonObject | None = None
-    error: _Failure | None = None
-    entry: int | None = None
-    """In the response to a batch, the index of the request."""
-    range: int = 0
-    """The index of the entry's range."""
-    bytes: int | None = None
-    """The length of the content that follows the line."""
-    more: bool = False
-    """Whether more of that entry's content follows."""
-    total: int = 0
-    waits_for: str | None = None
-
-    def get_result(self) -> JsonObject:
-        """Return the result, or raise the error that the line reports."""
-        if self.error is not None:
-            raise from_code(self.error.code, self.error.message, self.error.hint)
-        if self.result is None:
-            raise NodeUnreachable("invalid response on the control socket: missing result")
-        return self.result
-
-
-_LINE_DECODER = msgspec.json.Decoder(_Line)
-
-
-class _ApiResponse:
-    """A response from the control API.
-
-    Closing the response calls `release` once, passing the connection and a reusability flag.
-    """
-
-    def __init__(
-        self,
-        connection: HttpConnection,
-        response: HttpResponse,
-        release: Callable[[HttpConnection, bool], None],
-    ) -> None:
-        self.connection = connection
-        self._response = response
-        self._release = release
-        self._is_open = True
-
-    def take_fds(self) -> list[int]:
-        """Return the descriptors sent with the response. The caller must close them."""
-        fds = self.connection.received_fds.copy()
-        self.connection.received_fds.clear()
-        return fds
-
-    def read_next_head(self) -> None:
-        """Advance from an interim response to the final one."""
-        with _map_connection_errors():
-            self._response = self.connection.read_response()
-
-    def read(self, count: int | None = None) -> bytes:
-        try:  # A batch calls this for each file, so `_map_connection_errors` would be too slow.
-            return self._response.read(count)
-        except (OSError, MalformedResponse) as error:
-            raise _convert_connection_error(error) from error
-
-    def iter_bytes(self, count: int) -> Iterator[bytes]:
-        """Yield the next `count` bytes in chunks."""
-        while count:
-            part = self.read(min(count, COPY_BUFFER_BYTES))
-            if not part:
-                raise NodeUnreachable("the node closed the connection mid-response")
-            count -= len(part)
-            yield part
-
-    def read_line(self) -> _Line:
-        try:
-            text = self._response.read_line()
-        except (OSError, MalformedResponse) as error:
-            raise _convert_connection_error(error) from error
-        if not text.endswith(b"\n"):
-            raise ConnectionLost(
-                "the node stopped while handling the request",
-                "run 'gossipcache node start' and try again",
-            )
-        return _parse_line(text)
-
-    def read_interim_result(self, on_progress: ProgressCallback | None) -> JsonObject:
-        """Pass progress lines to `on_progress`, and return the result that follows them."""
-        line = self.read_line()
-        while line.progress is not None:
-            if on_progress is not None:
-                on_progress(line.progress)
-            line = self.read_line()
-        return line.get_result()
-
-    def read_result(self, on_progress: ProgressCallback | None) -> JsonObject:
-        """Call `read_interim_result`, and finish the response."""
-        result = self.read_interim_result(on_progress)
-        self.finish()
-        return result
-
-    def finish(self) -> None:
-        """Consume the end of the response, so that the connection can be reused."""
-        # We already have the result.
-        with suppress(ConnectionLost, TimedOut), _map_connection_errors():
-            self._response.finish()
-
-    def close(self) -> None:
-        if self._is_open:
-            self._is_open = False
-            self._release(self.connection, self._response.is_complete and self.connection.reusable)
-
-
-class Upload:
-    """A request whose body is still being sent. Closing it before `finish` cancels the operation.
-
-    `response` has status 100, so the node is reading and no part is lost to a stale connection.
-    """
-
-    def __init__(self, response: _ApiResponse) -> None:
-        self._response = response
-
-    def send(self, part: Part) -> None:
-        """Send part of the body, or raise the error that made the node stop reading."""
-        if not self._response.connection.send_chunk(part):
-            self._read_result(None)
-            raise NodeUnreachable("the node closed the connection mid-request")
-
-    def finish(self, on_progress: ProgressCallback | None = None) -> ImportResult:
-        """Complete the body, and return the result of the operation."""
-        self._response.connection.send_last_chunk()
-        return self._read_result(on_progress)
-
-    def close(self) -> None:
-        self._response.close()
-
-    def _read_result(self, on_progress: ProgressCallback | None) -> ImportResult:
-        self._response.read_next_head()
-        return _decode_result(ImportRequest, self._response.read_result(on_progress))
-
-
-class ContentStream:
-    """An iterator over the verified content of a task.
-
-    To release the connection, either exhaust the iterator or use it as a context manager.
-    """
-
-    def __init__(self, response: _ApiResponse, on_progress: ProgressCallback | None) -> None:
-        self._response = response
-        self._on_progress = on_progress
-        self._done_bytes = 0
-        self._frame = self._next_frame()
-        if self._frame.bytes is None:
-            self._frame.get_result()  # Raise an early error here, so that callers can fall back.
-        self._parts = self._iter_chunks()
-
-    def __enter__(self) -> ContentStream:
-        return self
-
-    def __exit__(self, *_error: object) -> None:
-        self.close()
-
-    def __iter__(self) -> Iterator[bytes]:
-        return self._parts
-
-    def close(self) -> None:
-        self._response.close()
-
-    def finish(self) -> ContentResult:
-        """Discard the remaining content, and return the final result or raise the node's error."""
-        for _ in self._parts:
-            pass
-        return _decode_result(ContentRequest, self._frame.get_result())
-
-    def _next_frame(self) -> _Line:
-        line = self._response.read_line()
-        while line.waits_for is not None:
-            self._report_progress(0, line.waits_for)
-            line = self._response.read_line()
-        return line
-
-    def _report_progress(self, total_bytes: int, waits_for: str = "") -> None:
-        if self._on_progress is not None:
-            self._on_progress(Progress("export", self._done_bytes, total_bytes, {}, waits_for))
-
-    def _iter_chunks(self) -> Iterator[bytes]:
-        with closing(self._response):
-            while self._frame.bytes is not None:
-                for part in self._response.iter_bytes(self._frame.bytes):
-                    self._done_bytes += len(part)
-                    yield part
-                self._report_progress(self._frame.total)
-                self._frame = self._next_frame()
-            self._frame.get_result()
-            self._response.finish()
-
-
 def _build_request_target(path: str, query: Fields | None) -> str:
     parameters = {
         name: str(value).lower() if isinstance(value, bool) else value
@@ -743,45 +534,3 @@ def _build_request_target(path: str, query: Fields | None) -> str:
         return f"{path}?{urlencode(parameters)}" if parameters else path
     except UnicodeEncodeError as error:
         raise UsageError(f"invalid Unicode text: {error.object!a}") from error
-
-
-def _parse_json_object(text: bytes) -> JsonObject:
-    try:
-        value = json.loads(text)  # Unlike msgspec, this accepts paths that are not valid UTF-8.
-    except ValueError as error:
-        raise NodeUnreachable("invalid response on the control socket: not JSON") from error
-    if not isinstance(value, dict):
-        raise NodeUnreachable("invalid response on the control socket: not a JSON object")
-    return value
-
-
-def _parse_line(text: bytes) -> _Line:
-    try:
-        return _LINE_DECODER.decode(text)
-    except (msgspec.DecodeError, UnicodeError):
-        pass  # The slower way accepts more, and explains the rest.
-    try:
-        return msgspec.convert(_parse_json_object(text), _Line)
-    except msgspec.ValidationError as error:
-        raise make_other_build_error(error) from error
-
-
-def _decode_result(request_type: type[Request[R]], response: Fields) -> R:
-    try:
-        return request_type.decode_result(response)
-    except msgspec.ValidationError as error:
-        raise make_other_build_error(error) from error
-
-
-def _explain_refusal(error: GossipcacheError) -> GossipcacheError:
-    """Name the cause if the node does not know a `Request`, as one of our build would."""
-    if error.message.startswith(_UNKNOWN_REQUEST_MESSAGES):
-        return make_other_build_error(error.message)
-    return error
-
-
-def make_other_build_error(symptom: object) -> UnsupportedVersion:
-    return UnsupportedVersion(
-        f"cannot use the node: it runs another build of gossipcache ({symptom})",
-        "run 'gossipcache node restart'",
-    )

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from gossipcache.client.commands.export.call import ExportCall
 from gossipcache.client.commands.export.output_leaves import SelectedFile
 from gossipcache.client.commands.export.plan import SPACE_MARGIN_BYTES
-from gossipcache.client.transport.api import make_other_build_error
+from gossipcache.client.transport.responses import make_other_build_error
 from gossipcache.errors import IntegrityError
 from gossipcache.files.output_checker import OutputChecker
 from gossipcache.model.results import DownloadSource, FetchResult

@@ -16,11 +16,8 @@ from gossipcache.client.commands.export.fetching import (
     fetch_content,
     open_scratch_file,
 )
-from gossipcache.client.transport.api import (
-    COPY_BUFFER_BYTES,
-    ContentStream,
-)
 from gossipcache.client.transport.deadline import Deadline
+from gossipcache.client.transport.responses import COPY_BUFFER_BYTES, ContentStream
 from gossipcache.errors import (
     Conflict,
     NodeUnreachable,
