@@ -16,7 +16,7 @@ import pytest
 
 from gossipcache import Cache
 from gossipcache.cli.app import cli
-from gossipcache.client.commands.export import writer
+from gossipcache.client.commands.export.update import OutputUpdate
 from gossipcache.errors import GossipcacheError, NoSpace, NotPermitted, TimedOut, UsageError
 from gossipcache.model.hints import COMMAND_PATTERN
 from gossipcache.ssh.launcher import Launcher, SshOptions
@@ -124,7 +124,7 @@ def fill_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_arguments: object) -> None:
         raise NoSpace("the output does not fit")
 
-    monkeypatch.setattr(writer, "fetch_and_write", refuse)
+    monkeypatch.setattr(OutputUpdate, "run", refuse)
 
 
 @pytest.mark.parametrize(

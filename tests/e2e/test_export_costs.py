@@ -166,7 +166,9 @@ def test_update_stats_each_unchanged_file_once(
     for name in ("stat", "lstat"):
         monkeypatch.setattr(os, name, count_calls(getattr(os, name)))
     # A busy machine must not look like a long download.
-    monkeypatch.setattr("gossipcache.client.commands.export.update.MAX_COMPARISON_AGE_S", math.inf)
+    monkeypatch.setattr(
+        "gossipcache.client.commands.export.outline_source.MAX_COMPARISON_AGE_S", math.inf
+    )
     host.export("tree", output, delete=True)
     # The few files that share a piece with the change are read as well.
     assert median(counts[f"unchanged-{number}"] for number in range(300)) == 1

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from gossipcache.client.commands.export.update import OutputUpdate
+from gossipcache.client.commands.export.outline_source import OutlineSource
 from gossipcache.errors import Conflict, NodeUnreachable, NoSpace
 from gossipcache.files.old_files import OldFiles
 from gossipcache.model.path_filter import PathFilter
@@ -187,7 +187,7 @@ def test_single_file_receives_only_what_it_lacks(small_lab: Lab, size_mib: int) 
 def test_export_starts_over_when_name_is_replaced_after_comparison(
     small_lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    lab, assemble = small_lab, OutputUpdate._assemble_files
+    lab, assemble = small_lab, OutlineSource._assemble_files
 
     def replace_and_assemble(*arguments: Any) -> Any:
         monkeypatch.undo()
@@ -196,7 +196,7 @@ def test_export_starts_over_when_name_is_replaced_after_comparison(
         lab.publish()
         return assemble(*arguments)
 
-    monkeypatch.setattr(OutputUpdate, "_assemble_files", replace_and_assemble)
+    monkeypatch.setattr(OutlineSource, "_assemble_files", replace_and_assemble)
     (lab.output / "config.json").write_text("old")
     lab.host.export("model", lab.output, overwrite=True)
     assert lab.is_equal()
@@ -262,13 +262,13 @@ def test_remove_first_removes_nothing_that_would_not_help(small_lab: Lab) -> Non
 def test_remove_first_removes_nothing_when_source_has_died(
     small_lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    lab, evict = small_lab, OutputUpdate._evict
+    lab, evict = small_lab, OutlineSource._evict
 
     def kill_and_evict(*arguments: Any, **options: Any) -> Any:
         lab.source.kill()
         return evict(*arguments, **options)
 
-    monkeypatch.setattr(OutputUpdate, "_evict", kill_and_evict)
+    monkeypatch.setattr(OutlineSource, "_evict", kill_and_evict)
     change_all_shards(lab.output)
     old = read_files(lab.output)
     with pytest.raises(NodeUnreachable):
@@ -285,7 +285,7 @@ def test_remove_first_can_be_repeated_after_interruption(
     (lab.output / "onnx").mkdir()
     (lab.output / "onnx/obsolete").touch(0o600)
     with monkeypatch.context() as patch:
-        patch.setattr("gossipcache.client.commands.export.update.fetch_content", interrupt)
+        patch.setattr("gossipcache.client.commands.export.outline_source.fetch_content", interrupt)
         with pytest.raises(KeyboardInterrupt):  # No export has written `onnx`, hence the force.
             lab.export(remove_first=True, delete=True, force=True)
     assert [path.name for path in lab.output.rglob("*")] == ["onnx"]

@@ -24,8 +24,8 @@ from threading import Barrier, BrokenBarrierError
 
 import pytest
 
+from gossipcache.client.commands.export.outline_source import MAX_COMPARISON_AGE_S
 from gossipcache.client.commands.export.plan import Route
-from gossipcache.client.commands.export.update import MAX_COMPARISON_AGE_S
 from gossipcache.errors import Conflict, NoSpace
 from gossipcache.testing import LocalNode, cluster
 from tests.e2e.cluster import THROTTLED_RATE, wait_until

@@ -20,7 +20,7 @@ from unittest import mock
 
 import pytest
 
-from gossipcache.client.commands.export import update
+from gossipcache.client.commands.export import outline_source
 from gossipcache.client.commands.export.plan import Route
 from gossipcache.client.commands.export.ranges import measure_free_bytes
 from gossipcache.home.directory import Home
@@ -186,7 +186,7 @@ def fill_disks(cells: Iterable[Cell]) -> AbstractContextManager[object]:
     def measure(path: Path) -> int:
         return 0 if full.intersection(path.parents) else measure_free_bytes(path)
 
-    return mock.patch.object(update, "measure_free_bytes", measure)
+    return mock.patch.object(outline_source, "measure_free_bytes", measure)
 
 
 @contextmanager

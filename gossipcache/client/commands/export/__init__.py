@@ -1,6 +1,6 @@
 """The client side of `export`, which writes the output with the caller's permissions.
 
-`command` gathers the facts, and `plan` chooses a route from them. `streams`, `writer` and `update`
-carry the routes out. They get all of the content from the node through `fetching`, or a part of it
-through `ranges`.
+`command.export` is the entry point. It leaves a stream to `streams`, and any other output to the
+driver in `update`. That takes the content from `copy_source` or `outline_source`, as `plan`
+chooses, and writes it with `writer`.
 """

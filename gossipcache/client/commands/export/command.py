@@ -1,6 +1,6 @@
-"""Export a task: gather the facts, and follow the route that `plan` chooses from them.
+"""Export a task: check the destination, take its turn, and run `OutputUpdate` on it.
 
-Every command imports this module, so the modules of the routes are imported only when needed.
+Every command imports this module, so those that do the work are imported only when needed.
 """
 
 from __future__ import annotations
@@ -27,9 +27,6 @@ from gossipcache.client.commands.export.destination import (
 from gossipcache.client.commands.export.plan import (
     MIN_COMPARED_BYTES,
     Facts,
-    Route,
-    choose_start,
-    log_step,
 )
 from gossipcache.client.commands.export.restarts import retry_after_restart
 from gossipcache.client.transport.api import ControlClient
@@ -37,7 +34,6 @@ from gossipcache.client.transport.caller_errors import convert_os_error, mark_er
 from gossipcache.errors import (
     Conflict,
     NoSpace,
-    ScratchFileRequired,
     UsageError,
     advise_option,
     from_os_error,
@@ -228,9 +224,11 @@ def _attempt_export(call: ExportCall) -> ExportResult:
         from gossipcache.client.commands.export.streams import export_in_place
 
         return export_in_place(call)
+    from gossipcache.client.commands.export.update import OutputUpdate
+
     facts = _gather_facts(call)
     try:
-        return _fetch_or_compare(call, facts)
+        return OutputUpdate(call, facts).run()
     except NoSpace as error:
         has_old_files = facts.has_files and facts.size is not None
         if has_old_files and not (request.remove_first or request.dry_run):
@@ -238,28 +236,6 @@ def _attempt_export(call: ExportCall) -> ExportResult:
 
             advise_option(error, REMOVE_FIRST_HINT)
         raise
-
-
-def _fetch_or_compare(call: ExportCall, facts: Facts) -> ExportResult:
-    request = call.request
-    plan = choose_start(request, facts)
-    log_step(request, plan.route.name, plan.reason)
-    if plan.route is Route.FETCH:
-        from gossipcache.client.commands.export.writer import fetch_and_write
-
-        _check_related(call)
-        try:
-            return fetch_and_write(call)
-        except ScratchFileRequired:
-            # Only the node can tell an inner path from a name, and asking first costs a lookup.
-            log_step(request, "COMPARE", "the name is a path inside a directory")
-        except NoSpace:
-            if facts.origin != "patch":
-                raise
-            log_step(request, "COMPARE", "the patched copy does not fit")
-    from gossipcache.client.commands.export.update import OutputUpdate
-
-    return OutputUpdate(call, facts).run()
 
 
 def _gather_facts(call: ExportCall) -> Facts:
@@ -298,12 +274,3 @@ def _check_existing_output(request: ExportRequest, resolved: ResolveResult) -> N
         return
     if resolved.kind != "file" or resolved.size != os.lstat(path).st_size:
         raise make_file_exists_error(path)
-
-
-def _check_related(call: ExportCall) -> None:
-    """Raise `UsageError` if `delete` would remove what is no part of an earlier version."""
-    if not call.request.delete:
-        return
-    from gossipcache.client.commands.export.delete_guard import check_related
-
-    check_related(call.client.home, call.request, lambda: call.resolve(top_names=True))

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import errno
 import os
+import stat
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import PurePath
 from typing import TYPE_CHECKING
 
@@ -22,7 +23,7 @@ from gossipcache.requests import (
     ExportRequest,
     FetchRequest,
 )
-from gossipcache.system.paths import make_os_error
+from gossipcache.system.paths import is_dir, make_os_error
 
 if TYPE_CHECKING:
     from gossipcache.system.disk import OsFile
@@ -85,6 +86,43 @@ def _forbid_sharing_foreign_files(result: FetchResult, status: os.stat_result) -
     return result
 
 
+def build_fetch_request(request: ExportRequest, output_device: int | None) -> FetchRequest:
+    """Return the node's part of an export.
+
+    If the output is on `output_device`, the node lets us take its new files, and copies all of them
+    once more.
+    """
+    if request.dry_run:
+        return build_fetch_request_without_link(request)
+    if request.link:
+        return request.fetch_request
+    return replace(request.fetch_request, output_device=output_device)
+
+
+def describe_disk(fetch: FetchRequest, path: str) -> FetchRequest:
+    """Let the node check that the output at `path` fits, and link it if a copy would not."""
+    directory = path if is_dir(path) else os.path.dirname(path)
+    space = os.statvfs(directory)
+    if not space.f_blocks:  # Some FUSE file systems report no size.
+        return fetch
+    return replace(
+        fetch,
+        disk_device=os.stat(directory).st_dev,
+        disk_free_bytes=space.f_bavail * space.f_frsize,
+        link_if_full=True,
+    )
+
+
+def find_plain_device(path: str) -> int | None:
+    """Return the device of a destination, unless new files inherit a group, an ACL or a label."""
+    directory = path if is_dir(path) else os.path.dirname(path)
+    with suppress(OSError):
+        status = os.stat(directory)
+        if not (status.st_mode & stat.S_ISGID or os.listxattr(directory)):
+            return status.st_dev
+    return None
+
+
 def build_fetch_request_without_link(request: ExportRequest) -> FetchRequest:
     return replace(request.fetch_request, link=False, sync=False)
 
@@ -121,3 +159,8 @@ def open_scratch_file() -> Iterator[OsFile]:
 def get_scratch_directory() -> str:
     """Return the directory for large temporary files. /tmp is often backed by memory."""
     return os.environ.get("TMPDIR") or "/var/tmp"
+
+
+def locate_scratch(request: ExportRequest) -> PurePath:
+    """Return the path near which an export keeps its temporary files."""
+    return PurePath(get_scratch_directory()) if request.dry_run else request.path

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from msgspec.structs import replace
 
 from gossipcache.client.commands.export.delete_guard import DeleteGuard, locate_record, sample_files
+from gossipcache.client.commands.export.setbacks import OldFilesRemoved
 from gossipcache.errors import GossipcacheError
 from gossipcache.files.known_files import KnownFiles
 from gossipcache.files.leftovers import LeftoversRemain
@@ -22,6 +23,7 @@ from gossipcache.model.results import FetchResult
 from gossipcache.requests import ExportRequest
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.filesystem import decode_path, list_parent_paths, list_top_names
+from gossipcache.system.paths import is_dir
 
 
 class OutputStatCache:
@@ -102,20 +104,23 @@ class OutputStatCache:
         return self._read_error or self._record_file.save(record)
 
     @contextmanager
-    def handle_leftovers(self, content: FetchResult) -> Iterator[None]:
-        """Add `content` to a `LeftoversRemain`, and record the export if a rerun can finish it."""
+    def record_outcome(self, content: FetchResult) -> Iterator[None]:
+        """Record what the block leaves in the output, and add `content` to a `LeftoversRemain`."""
         try:
             yield
         except LeftoversRemain as error:
-            if error.is_transient:
+            if error.is_transient:  # A rerun can finish the export.
                 self.record_export()
             error.content = content
             raise
-
-    def record_scratch_removal(self) -> None:
-        """Accept the new ctime of a single file, which was a hard link to the scratch file."""
-        if not self._is_tree:
-            self.known.update_ctimes([self._name], lambda _: OsDisk().stat(self._request.path))
+        except OldFilesRemoved:
+            if is_dir(self._request.path):  # What is left may look unrelated to a rerun.
+                self.record_export(map(os.fsencode, os.listdir(self._request.path)))
+            raise
+        else:
+            self.record_export()
+        finally:
+            self.save()  # Even after a failure, we need not read those files again.
 
     def save(self) -> None:
         """Sync the large files that we have got to know, and then save the cache."""

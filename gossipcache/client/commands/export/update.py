@@ -1,480 +1,155 @@
-"""Update an output after comparing it. One attempt has four steps.
+"""The one driver of an export to a path: find what is there, what is missing, and get that.
 
-1. The node describes the selected files in an `Outline`.
-2. We compare the output with that. A conflict or a dry run ends the export here.
-3. We make room for the files that differ.
-4. We write them, from the source that `plan` chooses. The one comparison serves every source.
+That is the order of `fetch` in iroh-blobs. One attempt has four steps:
 
-Another attempt follows only if room had to be made, a source has failed, or something has changed.
-The node never opens the output, so it may run as another user.
+1. A `Source` looks the content up. Before the first attempt goes on, the guard of `delete` runs.
+2. The source describes the content, and the stat cache what the output has.
+3. `writer` compares the two. A conflict or a dry run ends the export here.
+4. The source gets what is missing, and `writer` puts it in place.
+
+A source never repeats a step. It raises, and `OutputUpdate` decides whether to try again, and how.
 """
 
 from __future__ import annotations
 
-import dataclasses
-import os
-import time
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
-from pathlib import Path, PurePath
-
-from msgspec.structs import replace
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import TYPE_CHECKING, Protocol
 
 from gossipcache.client.commands.export.call import ExportCall
-from gossipcache.client.commands.export.delete_guard import check_related
-from gossipcache.client.commands.export.fetching import (
-    fetch_content,
-    get_scratch_directory,
-    open_scratch_file_near,
-)
-from gossipcache.client.commands.export.output_cache import OutputStatCache
-from gossipcache.client.commands.export.output_leaves import OutputLeaves, SelectedFile
+from gossipcache.client.commands.export.copy_source import CopySource
+from gossipcache.client.commands.export.fetching import locate_scratch
 from gossipcache.client.commands.export.plan import (
     MIN_COMPARED_BYTES,
-    SPACE_MARGIN_BYTES,
-    Comparison,
     Facts,
+    Plan,
     Route,
-    choose_source,
+    choose_start,
     log_step,
 )
-from gossipcache.client.commands.export.ranges import (
-    CopyRange,
-    RangeFetcher,
-    check_digest,
-    list_files,
-    list_ranges,
-    measure_free_bytes,
-    open_memory_file,
-)
-from gossipcache.client.commands.export.writer import (
-    build_fetch_request,
-    describe_disk,
-    describe_export,
-    find_plain_device,
-    is_repairable,
-)
-from gossipcache.errors import (
-    Conflict,
-    IntegrityError,
-    NodeUnreachable,
-    NoSpace,
-    NotFound,
-    TimedOut,
-)
-from gossipcache.files.dir_handles import DirectoryMoved
-from gossipcache.files.materialize import ContentFile, OutputWriter, compare_output
-from gossipcache.files.output_checker import OutputChecker
-from gossipcache.files.output_options import OutputOptions
+from gossipcache.client.commands.export.setbacks import CorruptCopy, NoRoomToFetch, Setback
+from gossipcache.client.commands.export.writer import OpenContent, write_output
+from gossipcache.errors import Conflict, NoSpace, ScratchFileRequired
 from gossipcache.files.scratch import register_scratch
-from gossipcache.model.modes import get_mask
-from gossipcache.model.results import (
-    CopyMethod,
-    ExportResult,
-    FetchResult,
-    FileChange,
-    Progress,
-)
-from gossipcache.protocol.listing import decode_listing
-from gossipcache.protocol.outline import Outline
-from gossipcache.requests import (
-    FetchRequest,
-    ReclaimRequest,
-    SupplyRequest,
-)
-from gossipcache.system.chunks import CHUNK_BYTES, write_sparse
-from gossipcache.system.disk import OsDisk, OsFile
-from gossipcache.system.filesystem import BytesFile, DiskFile
-from gossipcache.system.paths import find_status, is_dir
+from gossipcache.model.results import ExportResult, ResolveResult
+from gossipcache.system.disk import OsDisk
+
+if TYPE_CHECKING:
+    from gossipcache.protocol.outline import Outline
 
 MAX_COMPARISONS = 10
-"""Making room and falling back take up to six. The others are for a name that is replaced."""
-MAX_COMPARISON_AGE_S = 2.0
-"""If the cached copy takes longer to complete, we look at the files that we keep once more."""
-SUPPLY_BATCH_BYTES = 32 * 2**20
-MIN_SAVED_FRACTION = 0.1
-"""A fetch is worth this many more bytes, because it shares the pieces that it gets."""
+"""An outline takes up to six, to make room and to fall back. The others are for a complete copy
+that fails before that, and for a name that is replaced."""
 
 
-@dataclasses.dataclass(slots=True)
-class ComparedOutput:
-    """An open output, and how it differs from `outline`."""
+class Source(Protocol):
+    """Where an export gets its content. Each attempt calls `look_up`, and then `open`."""
 
-    outline: Outline
-    content: ContentFile
-    writer: OutputWriter
-    leaves: OutputLeaves
-    lacking: Sequence[SelectedFile]
-    needed_bytes: int
-    """The space for those files."""
-    token: str
-    compared_at: float
-    """When the comparison began, in seconds since the epoch."""
+    call: ExportCall
+    """The export. A source that removes the old files narrows its umask to their modes."""
+
+    def look_up(self) -> None:
+        """Prepare an attempt, without downloading any file."""
+
+    def describe_paths(self) -> Outline | ResolveResult:
+        """Return the paths of the content for the guard. This may download the listing."""
+
+    def open(self, token: str, *, suspects_cache: bool) -> AbstractContextManager[OpenContent]:
+        """Provide the content. `token` names any temporary files.
+
+        With `suspects_cache`, the node verifies and repairs its copy before we read from it.
+        """
+
+    def add_totals(self, result: ExportResult) -> ExportResult:
+        """Return `result` with the downloads and the changes of all attempts."""
 
 
 class OutputUpdate:
-    """One export that starts with a comparison."""
+    """One export to the absolute `call.request.path`, whose parent exists."""
 
     def __init__(self, call: ExportCall, facts: Facts) -> None:
         self._call = call
-        self._client = call.client
-        self._request = call.request
         self._facts = facts
-        self._fetcher = RangeFetcher(call)
-        self._path = Path(call.request.path)
-        self._has_tried_fetch = False
+        self._source = self._create_source(choose_start(call.request, facts))
+        self._has_passed_guard = False
         self._suspects_cache = False
-        self._changes_before_removal: Sequence[FileChange] | None = None
-
-    @property
-    def _directory(self) -> Path:
-        """The directory that receives the files. The output may vanish at any time."""
-        return self._path if is_dir(self._path) else self._path.parent
 
     def run(self) -> ExportResult:
         """Update the output. Raises `Conflict` if the name is replaced again and again."""
-        for count in range(MAX_COMPARISONS):
-            outline = self._fetcher.fetch_outline(self._directory.stat().st_dev)
-            if count == 0:
-                self._check_related(outline)
+        for _ in range(MAX_COMPARISONS):
             try:
-                result = self._attempt(outline)
-            except DirectoryMoved:
-                raise  # What is at the path now has to pass every check.
-            except (Conflict, NodeUnreachable, NotFound):
-                if not self._is_replaced(outline):
-                    raise
-                self._has_tried_fetch = False  # The new version has its own size and holders.
-                continue
-            if result is not None:
-                return self._add_totals(result)
-        raise Conflict(f"cannot export {self._request.task.cid!r}: it keeps changing", "try again")
+                return self._attempt()
+            except (Setback, NoSpace, ScratchFileRequired) as error:
+                self._recover(error)
+        name = self._call.request.task.cid
+        raise Conflict(f"cannot export {name!r}: it keeps changing", "try again")
 
-    def _check_related(self, outline: Outline) -> None:
-        check_related(self._client.home, self._request, lambda: outline)
-
-    def _is_replaced(self, outline: Outline) -> bool:
-        with suppress(NodeUnreachable, TimedOut):  # The caller's error says more.
-            return self._call.resolve().blob_id != outline.result.blob_id
-        return False
-
-    def _add_totals(self, result: ExportResult) -> ExportResult:
-        """Return `result` with the downloads and the changes of all steps."""
-        self._fetcher.add_sources(result.sources)
-        sources = tuple(self._fetcher.sources.values())
-        download = FetchResult(result.size, 0, result.digest, sources, content_size=result.size)
-        changes = self._changes_before_removal
-        totals = ExportResult.from_download(
-            download, result.path, changes or (), verbose=self._request.verbose
-        )
-        fields = ["sources", "network_bytes", "wire_bytes", "resumed_bytes"]
-        if changes is not None:
-            fields += ["added", "updated", "deleted", "changes"]
-        return replace(result, **{field: getattr(totals, field) for field in fields})
-
-    def _attempt(self, outline: Outline) -> ExportResult | None:
-        """Return the result, or None if the export needs another attempt."""
-        request, result = self._request, outline.result
-        stat_cache = OutputStatCache(self._client.home, request, is_tree=result.listing_size > 0)
-        with ExitStack() as stack:
-            if not request.dry_run:  # Even after a failure, we need not read those files again.
-                stack.callback(stat_cache.save)
-            with self._compare(outline, stat_cache) as output:
-                if request.dry_run:
-                    return self._describe_export(output, "copy")
-                with stat_cache.handle_leftovers(result):
-                    exported = None if self._make_room(output) else self._write(output)
-            if exported is not None:
-                stat_cache.record_export()
-                if output.writer.has_new_files:
-                    stat_cache.record_scratch_removal()
-            elif self._changes_before_removal is not None and is_dir(self._path):
-                # What is left may look unrelated to a rerun with `delete`.
-                stat_cache.record_export(map(os.fsencode, os.listdir(self._path)))
-        return exported
-
-    # Comparing
-
-    @contextmanager
-    def _compare(self, outline: Outline, stat_cache: OutputStatCache) -> Iterator[ComparedOutput]:
-        request, result = self._request, outline.result
-        compared_at, listing = time.time(), decode_listing(outline.listing)
-        files = {file.start: file for file in list_files(outline, listing, self._path)}
-        leaves = OutputLeaves(outline, files.values())
-
-        def has_content(existing: DiskFile, start: int, size: int) -> bool:
-            return not size or leaves.has_content(existing, files[start])
-
-        content = ContentFile.from_fetch(result, BytesFile(outline.listing))
-        content = dataclasses.replace(content, listing=listing, has_content=has_content)
-        if content.is_tree or content.size >= MIN_COMPARED_BYTES:
-            content = dataclasses.replace(content, known=stat_cache.known)
-        if content.is_tree:
-            content = dataclasses.replace(content, checker=OutputChecker(result))
-        elif outline.is_inner_file:
-            content = dataclasses.replace(content, content_id=_identify_inner_file(outline))
-        near = PurePath(get_scratch_directory()) if request.dry_run else self._path
-        options = OutputOptions.from_request(
-            request, self._call.check_output, stat_cache.record_foreign_paths
-        )
+    def _attempt(self) -> ExportResult:
+        source = self._source
+        source.look_up()
+        self._check_guard()
         with (
-            register_scratch(self._client.home, near) as token,
-            compare_output(OsDisk(), content, self._path, options, token=token) as writer,
+            register_scratch(self._call.client.home, locate_scratch(self._call.request)) as token,
+            source.open(token, suspects_cache=self._suspects_cache) as content,
         ):
-            lacking = [files[start] for start in writer.differing_offsets]
-            may_download = not (request.dry_run or outline.is_cached)
-            if lacking and content.is_tree and may_download:  # A renamed file would save that.
-                leftovers = (self._path.joinpath(*parts) for parts in writer.list_leftovers())
-                leaves.find_renamed(lacking, leftovers)
-            needed_bytes = sum(map(leaves.measure_data, lacking))
-            yield ComparedOutput(
-                outline, content, writer, leaves, lacking, needed_bytes, token, compared_at
-            )
+            result = _write_with_stat_cache(source.call, content, token)
+        return source.add_totals(result)
 
-    def _describe(self, output: ComparedOutput) -> Comparison:
-        outline, needed_bytes = output.outline, output.needed_bytes
-        free_bytes = measure_free_bytes(self._directory)
-        fits = needed_bytes <= free_bytes
-        competes_for_space = outline.shares_disk and outline.store_bytes + needed_bytes > free_bytes
-        has_room = outline.has_room and not competes_for_space
-        # Finding the useful pieces reads the output, and matters only in this case.
-        may_assemble_whole = fits and outline.is_whole and not has_room
-        return Comparison(
-            has_differing_data=bool(output.lacking),
-            fits=fits,
-            is_selection=not outline.is_whole,
-            selected_fraction=outline.selected_fraction,
-            is_inner_file=outline.is_inner_file,
-            is_cached=outline.is_cached,
-            cache_shares_disk=outline.shares_disk,
-            cache_has_room=has_room,
-            has_useful_pieces=may_assemble_whole and _has_useful_pieces(output),
-            has_tried_fetch=self._has_tried_fetch,
-        )
+    def _check_guard(self) -> None:
+        """Raise `UsageError` if `delete` would remove what is no part of an earlier version."""
+        # After `remove_first`, what we have left of the output may look unrelated.
+        if self._has_passed_guard or not self._call.request.delete:
+            return
+        from gossipcache.client.commands.export.delete_guard import check_related
 
-    # Making room
+        check_related(self._call.client.home, self._call.request, self._source.describe_paths)
+        self._has_passed_guard = True
 
-    def _make_room(self, output: ComparedOutput) -> bool:
-        """Try the remedies for a full disk, mildest first. Return whether one has freed space."""
-        if not output.needed_bytes:
-            return False
-        wanted_bytes = output.needed_bytes + SPACE_MARGIN_BYTES
-        if self._evict(output.outline, wanted_bytes, before_removal=False):
-            return True
-        if not self._request.remove_first or self._changes_before_removal is not None:
-            return False
-        # Cached versions that are linked to the old files would keep their space.
-        if self._evict(output.outline, wanted_bytes, before_removal=True):
-            return True
-        missing_bytes = wanted_bytes - measure_free_bytes(self._directory)
-        if missing_bytes <= 0:
-            return False
-        old_files = output.writer.find_old_files()
-        if old_files.measure_freed_bytes() < missing_bytes:
-            return False
-        log_step(self._request, "REMOVE_OLD_FILES", "only one version fits")
-        self._changes_before_removal = output.writer.changes
-        umask = self._request.umask | _find_withheld_permissions(output.lacking)
-        self._request = replace(self._request, umask=umask)
-        old_files.remove()
-        return True
+    def _recover(self, error: Setback | NoSpace | ScratchFileRequired) -> None:
+        """Prepare the next attempt, or raise if none can do better."""
+        has_outline = not isinstance(self._source, CopySource)
+        match error:
+            case CorruptCopy() if self._suspects_cache:
+                raise error.error from None
+            case CorruptCopy():
+                self._suspects_cache = True
+            case NoRoomToFetch():
+                self._source = CopySource(self._call, is_short_of_space=True)
+            case Setback():
+                pass  # The next comparison finds what has changed.
+            case ScratchFileRequired() if not has_outline:
+                # Only the node can tell an inner path from a name, and asking first costs a lookup.
+                self._switch_to_outline("the name is a path inside a directory")
+            case NoSpace() if not has_outline and self._facts.origin == "patch":
+                self._switch_to_outline("the patched copy does not fit")
+            case _:
+                raise error
 
-    def _evict(self, outline: Outline, wanted_bytes: int, *, before_removal: bool) -> bool:
-        """Evict unless `wanted_bytes` are free. Return whether `outline` may have lost a piece."""
-        free_bytes = measure_free_bytes(self._directory)
-        if free_bytes >= wanted_bytes:
-            return False
-        log_step(self._request, "EVICT", "the disk is short of space")
-        size_bytes = wanted_bytes if outline.shares_disk else 0
-        self._client.send(ReclaimRequest(outline.task, size_bytes, before_removal=before_removal))
-        return measure_free_bytes(self._directory) - free_bytes >= outline.blob.piece_size
+    def _switch_to_outline(self, reason: str) -> None:
+        self._source = self._create_source(Plan(Route.COMPARE, reason))
+        self._has_passed_guard = False  # Nothing is removed yet, and the name may have changed.
 
-    # Writing
+    def _create_source(self, plan: Plan) -> Source:
+        log_step(self._call.request, plan.route.name, plan.reason)
+        if plan.route is Route.FETCH:
+            return CopySource(self._call)
+        # Most exports need no outline, and importing its modules would delay them.
+        from gossipcache.client.commands.export.outline_source import OutlineSource
 
-    def _write(self, output: ComparedOutput) -> ExportResult | None:
-        """Write the files that differ, or return None if their source has failed."""
-        plan = choose_source(self._request, self._facts, self._describe(output))
-        log_step(self._request, plan.route.name, plan.reason)
-        if plan.route is Route.REFUSE:
-            raise NoSpace(f"cannot write to {self._path}: not enough disk space")
-        if plan.route is Route.ASSEMBLE:
-            return self._assemble_files(output)
-        self._has_tried_fetch, supplied_count = True, 0
-        if plan.route is Route.SUPPLY_AND_FETCH:
-            try:
-                supplied_count = self._supply_pieces(output)
-            except (NoSpace, NodeUnreachable, NotFound):
-                return None
-        with suppress(NoSpace):  # The files that differ may fit alone.
-            return self._write_from_cache(output, may_move=not supplied_count)
-        return None
-
-    def _supply_pieces(self, output: ComparedOutput) -> int:
-        """Give the node the pieces that it lacks and the output has, and return their number."""
-        outline, leaves = output.outline, output.leaves
-        pieces = outline.list_uncached_pieces()
-        piece_size = outline.blob.piece_size
-        batch_size = max(1, SUPPLY_BATCH_BYTES // max(piece_size, CHUNK_BYTES))
-        supplied_count = 0
-        with closing(open_memory_file()) as file:
-            for first in range(0, len(pieces), batch_size):
-                if self._call.on_progress is not None:
-                    self._call.on_progress(
-                        Progress("compare", first * piece_size, len(pieces) * piece_size)
-                    )
-                found: list[int] = []
-                for index in pieces[first : first + batch_size]:
-                    data = leaves.read_piece(index)
-                    if data is not None:
-                        file.write_at(len(found) * piece_size, data)
-                        found.append(index)
-                if found:
-                    supply = SupplyRequest(outline.task, tuple(found))
-                    self._client.send(supply, fds=[file.fileno()])
-                    supplied_count += len(found)
-        return supplied_count
-
-    def _write_from_cache(self, output: ComparedOutput, *, may_move: bool) -> ExportResult | None:
-        """Have the node complete its copy, and take the files that differ from there."""
-        outline = output.outline
-        fetch = self._build_fetch_request(output, may_move=may_move)
-        with ExitStack() as stack:
-            fetched = fetch_content(self._call, fetch, stack)
-            result = fetched.result
-            self._fetcher.add_sources(result.sources)
-            output.writer.check_not_moved()
-            # The next attempt finds the content cached, so this can repeat an export only once.
-            if not outline.is_cached and _is_outdated(output):
-                self._has_tried_fetch = False
-                return None
-            if outline.is_inner_file:
-                stack.close()  # The node need not verify the rest of the directory.
-                cached = dataclasses.replace(output, outline=replace(outline, is_cached=True))
-                return self._assemble_files(cached)
-            content = dataclasses.replace(
-                ContentFile.from_fetch(result, fetched.file),
-                wait_until_verified=fetched.wait_until_verified,
-                checker=OutputChecker(result),
-                known=output.content.known,
-                moved_offsets={file.start: file.blob_offset for file in output.lacking},
-            )
-            try:
-                method = output.writer.write(content, link=result.may_link)
-            except (IntegrityError, OSError) as error:
-                if not is_repairable(result, error):
-                    raise
-                self._has_tried_fetch, self._suspects_cache = False, True
-                return None
-        return self._describe_export(output, method, result.warnings)
-
-    def _build_fetch_request(self, output: ComparedOutput, *, may_move: bool) -> FetchRequest:
-        outline, path = output.outline, str(self._path)
-        # The offsets in the outline are true only of its version.
-        request = replace(
-            self._request,
-            task=replace(outline.task, digest=self._request.task.digest),
-            link=self._request.link and outline.is_whole,
-        )
-        can_move = may_move and not outline.is_inner_file
-        fetch = build_fetch_request(request, find_plain_device(path) if can_move else None)
-        if outline.is_whole:  # The node expects all files to be written, unless they exist.
-            kept_bytes = outline.result.content_size - sum(f.entry.size for f in output.lacking)
-            fetch = replace(describe_disk(fetch, path), existing_bytes=kept_bytes)
-        return replace(fetch, defer_verification=not self._suspects_cache)
-
-    def _assemble_files(self, output: ComparedOutput) -> ExportResult:
-        """Collect the files that differ in a sparse scratch file, and write them from there."""
-        outline, writer = output.outline, output.writer
-        if not writer.has_new_files:
-            if outline.required_digest:
-                with closing(OsDisk().open(self._path, "read")) as existing:
-                    check_digest(existing, outline.required_digest)
-            return self._describe_export(output, writer.write(output.content))
-        with open_scratch_file_near(OsDisk(), self._path, output.token) as scratch:
-            assert isinstance(scratch, OsFile)
-            scratch.truncate(outline.result.size)
-            if self._facts.has_files and not outline.is_cached:
-                ranges = _copy_present_leaves(outline, output.leaves, output.lacking, scratch)
-            else:
-                ranges = list_ranges(output.lacking)
-            self._fetcher.copy_ranges(outline, ranges, scratch, may_evict=self._facts.has_files)
-            writer.check_not_moved()
-            content = dataclasses.replace(output.content, file=scratch, is_temporary=True)
-            return self._describe_export(output, writer.write(content))
-
-    def _describe_export(
-        self, output: ComparedOutput, method: CopyMethod, warnings: Iterable[str] = ()
-    ) -> ExportResult:
-        result, writer = output.outline.result, output.writer
-        new_warnings = [warning for warning in warnings if warning not in result.warnings]
-        new_warnings += writer.list_warnings()
-        return describe_export(self._request, result, writer.changes, new_warnings, method)
+        return OutlineSource(self._call, self._facts)
 
 
-def _identify_inner_file(outline: Outline) -> bytes:
-    """Return an id for the stat cache. That of a large file stays the same in other versions."""
-    if outline.result.segment_keys:
-        [(_, _, key)] = outline.result.segment_keys
-        return key
-    return f"{outline.result.blob_id}@{outline.blob_offsets[0]}".encode()
+def _write_with_stat_cache(call: ExportCall, content: OpenContent, token: str) -> ExportResult:
+    write = partial(
+        write_output, OsDisk(), call.request, content, token=token, check_output=call.check_output
+    )
+    is_tree = content.file.is_tree
+    if not is_tree and content.file.size < MIN_COMPARED_BYTES:
+        return write()  # Reading such a file costs less than remembering it.
+    from gossipcache.client.commands.export.output_cache import OutputStatCache
 
-
-def _is_outdated(output: ComparedOutput) -> bool:
-    """Return whether the comparison is old, and a file with data that we keep has changed since."""
-    if time.time() - output.compared_at <= MAX_COMPARISON_AGE_S:
-        return False
-    lacking_starts = {file.start for file in output.lacking}
-    kept = (file for file in output.leaves.files if file.start not in lacking_starts)
-    try:
-        return any(file.path.lstat().st_ctime > output.compared_at for file in kept)
-    except OSError:
-        return True
-
-
-def _find_withheld_permissions(files: Iterable[SelectedFile]) -> int:
-    """Return the permissions that the user has taken from others on one of the old `files`.
-
-    A new file would have taken its mode from the old one, and must not be open to more users.
-    """
-    withheld = 0
-    for file in files:
-        status = find_status(file.path)
-        if status is not None:
-            withheld |= 0o066 & ~status.st_mode & ~get_mask(file.entry)
-    return withheld
-
-
-def _has_useful_pieces(output: ComparedOutput) -> bool:
-    """Return whether the output has `MIN_SAVED_FRACTION` of the pieces that the cache lacks."""
-    outline, leaves, lacking = output.outline, output.leaves, output.lacking
-    uncached = outline.list_uncached_pieces()
-    leaves_per_piece = outline.blob.piece_size // outline.blob.leaf_size
-    doubtful = {leaf // leaves_per_piece for file in lacking for leaf in leaves.list_leaves(file)}
-    saved_count = len(set(uncached) - doubtful)
-    min_count = max(1, MIN_SAVED_FRACTION * len(uncached))
-    for index in sorted(doubtful.intersection(uncached)):
-        if saved_count >= min_count:
-            break
-        saved_count += leaves.read_piece(index) is not None
-    return saved_count >= min_count
-
-
-def _copy_present_leaves(
-    outline: Outline, leaves: OutputLeaves, files: Iterable[SelectedFile], scratch: DiskFile
-) -> Iterator[CopyRange]:
-    """Write the parts of `files` that the output has to `scratch`, and yield the other parts."""
-    leaf_size = outline.blob.leaf_size
-    last_leaf, data = None, None
-    for file in files:
-        for leaf in leaves.list_leaves(file):
-            if leaf != last_leaf:  # Small files share their leaves.
-                last_leaf, data = leaf, leaves.read_leaf(leaf)
-            leaf_start = leaf * leaf_size
-            begin = max(leaf_start, file.blob_offset)
-            end = min(leaf_start + leaf_size, file.blob_end)
-            offset = file.start + begin - file.blob_offset
-            if data is None:
-                yield CopyRange(begin, end - begin, offset)
-            else:
-                part = memoryview(data)[begin - leaf_start : end - leaf_start]
-                write_sparse(scratch.write_at, offset, part)
+    stat_cache = OutputStatCache(call.client.home, call.request, is_tree=is_tree)
+    if call.request.dry_run:
+        return write(known=stat_cache.known)
+    with stat_cache.record_outcome(content.result):
+        return write(known=stat_cache.known, before_commit=stat_cache.record_foreign_paths)
