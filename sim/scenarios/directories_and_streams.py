@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from operator import methodcaller
 
 import trio
 
+from gossipcache.requests import ExportRequest, TaskQuery
 from sim.cluster.cluster import PIECE_BYTES, SimCluster
 from sim.cluster.invariants import final_checks
-from sim.cluster.machine import NodeKilled
+from sim.cluster.machine import DATA_DIR, NodeKilled
 from sim.cluster.oracle import Tree
 from sim.faults import Kill, PowerLoss, Restart
 from sim.harness.scenario import ScenarioContext, scenario
@@ -56,6 +58,39 @@ async def directory_update_shares_runs(ctx: ScenarioContext) -> None:
     await cluster.wait_converged(ctx.nodes)
     await cluster.export("n1", CID)
     await final_checks.check_settled(cluster)
+
+
+@scenario("tree-delete", nodes=3)
+async def directory_update_deletes_old_files_last(ctx: ScenarioContext) -> None:
+    """Interrupt an export with `delete`, then cut the power; one version must always be intact."""
+    cluster, rng = ctx.cluster, ctx.cluster.streams.get("scenario")
+    await cluster.start_cluster(ctx.nodes)
+    machine, output = cluster.machines["n1"], DATA_DIR / CID
+    old, new = rng.randbytes(PIECE_BYTES), rng.randbytes(STREAM_BYTES)
+    machine.write_user_file(f"{CID}/old-shard", old)
+    await cluster.import_tree("n0", CID, {"new-shard": new})
+    request = ExportRequest(TaskQuery(CID), output, delete=True)
+
+    def read_shards() -> tuple[bytes | None, bytes | None]:
+        return machine.read_file(output / "old-shard"), machine.read_file(output / "new-shard")
+
+    async def export_until_killed() -> None:
+        with suppress(NodeKilled):
+            await cluster.run_on_node("n1", methodcaller("export", request))
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(export_until_killed)
+        await trio.sleep(rng.uniform(0.0, 0.02))
+        await ctx.faults.inject(Kill(node="n1"))
+    if read_shards() not in ((old, None), (old, new), (None, new)):
+        cluster.report_violation("the interrupted export on n1 has left no intact version")
+    await ctx.faults.inject(Restart(node="n1"))
+    await cluster.wait_converged(ctx.nodes)
+    await cluster.run_on_node("n1", methodcaller("export", request))
+    machine.disk.sync_dir(output)  # A journal commit keeps the renames, but not the data.
+    await ctx.faults.inject(PowerLoss(node="n1", lost="all"))
+    if read_shards() != (None, new):
+        cluster.report_violation("n1 lacks the new version, or has the old one, after a power loss")
 
 
 @scenario("stream-import")
