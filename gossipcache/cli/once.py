@@ -10,7 +10,8 @@ from pathlib import Path
 
 import click
 
-from gossipcache.cli.objects import print_beside_content, print_export_result, print_import_warnings
+from gossipcache.cli.import_ import print_import_warnings
+from gossipcache.cli.objects import print_beside_content, print_export_result
 from gossipcache.cli.options import (
     GlobalOptions,
     format_examples,

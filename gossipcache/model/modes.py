@@ -6,6 +6,10 @@ group and others, that cannot read the source. The rest follows the receiver's u
 The formats store a mask in two fields: `private` for `PRIVATE_MASK`, and `denied_bits` otherwise.
 """
 
+from collections.abc import Mapping
+from functools import reduce
+from itertools import accumulate
+from operator import or_
 from typing import Annotated, Protocol, TypedDict
 
 from msgspec import Meta
@@ -40,6 +44,17 @@ def derive_mask(mode: int, *, is_directory: bool = False) -> int:
 def derive_inner_mask(directory_mask: int) -> int:
     """Return the mask that protects an entry as well as its directory does, once it is outside."""
     return _select_classes(directory_mask & _SEARCH_BITS)
+
+
+def derive_inherited_mask(path: bytes, directory_masks: Mapping[bytes, int]) -> int:
+    """Return the mask that excludes whoever may not search the directories above `path`.
+
+    For `directory_masks`, see `Listing`.
+    """
+    if not directory_masks:
+        return 0
+    parents = accumulate((name + b"/" for name in path.split(b"/")[:-1]), initial=b"")
+    return derive_inner_mask(reduce(or_, (directory_masks.get(key, 0) for key in parents)))
 
 
 def _select_classes(bits: int) -> int:

@@ -22,6 +22,7 @@ USER_ROUTES = {
     "GET /v1/cluster",
     "GET /v1/pins",
     "GET /v1/limits",
+    "GET /v1/machines",
     "GET /v1/members",
     "GET /v1/mirrored",
     "GET /v1/overview",

@@ -78,7 +78,7 @@ def import_files(
         with nullcontext() if has_all_options else use_basic_hints():
             return import_path(client, request)
 
-    _run_concurrently(client, run, _pack_batches(read_small_files()))
+    run_concurrently(client, run, pack_batches(read_small_files(), lambda item: len(item[1])))
     return run_remaining(client, requests, results, run_alone)
 
 
@@ -98,14 +98,14 @@ def export_files(
         and not request.path_filter.has_patterns
     )
 
-    def run(batch: list[tuple[int, bytes]]) -> None:
+    def run(batch: list[int]) -> None:
         started = time.monotonic()
-        entries = [(requests[index].fetch_request, None) for index, _ in batch]
+        entries = [(requests[index].fetch_request, None) for index in batch]
         fetched = {}
         with suppress(GossipcacheError):
             for position, fetch_result, data in client.run_batch(BatchFetchRequest(), entries):
                 if not isinstance(fetch_result, GossipcacheError):
-                    fetched[batch[position][0]] = data, fetch_result
+                    fetched[batch[position]] = data, fetch_result
         outcomes = write_small_outputs(OsDisk(), requests, fetched, os.urandom(8).hex())
         for index, outcome in outcomes.items():
             if isinstance(outcome, ExportResult):
@@ -116,7 +116,7 @@ def export_files(
         with use_basic_hints():
             return export(client, request)
 
-    _run_concurrently(client, run, _pack_batches((index, b"") for index in indexes))
+    run_concurrently(client, run, pack_batches(indexes, lambda _: 0))
     return run_remaining(client, requests, results, run_alone)
 
 
@@ -165,13 +165,19 @@ def run_remaining(
         except GossipcacheError as error:
             results[index] = error
 
-    _run_concurrently(client, run, [n for n in range(len(requests)) if n not in results])
+    run_concurrently(client, run, [n for n in range(len(requests)) if n not in results])
     not_reached = TimedOut("cannot start on the file: no time is left", LONGER_TIMEOUT_HINT)
     return [results.get(index, not_reached) for index in range(len(requests))]
 
 
-def _run_concurrently(client: ControlClient, work: Callable[[T], None], items: Iterable[T]) -> None:
-    """Run `work` on each item in a few threads at a time, consuming `items` lazily.
+def run_concurrently(
+    client: ControlClient,
+    work: Callable[[T], None],
+    items: Iterable[T],
+    *,
+    limit: int = MAX_CONCURRENT_REQUESTS,
+) -> None:
+    """Run `work` on each item in up to `limit` threads at a time, consuming `items` lazily.
 
     No work starts after the deadline. Any exception, including `KeyboardInterrupt`, aborts all
     calls of the client.
@@ -183,7 +189,7 @@ def _run_concurrently(client: ControlClient, work: Callable[[T], None], items: I
                 raise NodeUnreachable("the request was cancelled")
             # The context has the caller's handler for warnings.
             running.append(ThreadCall(copy_context().run, work, item))
-            if len(running) == MAX_CONCURRENT_REQUESTS:
+            if len(running) == limit:
                 running[0].result()
                 running.popleft()
         for call in running:
@@ -195,16 +201,19 @@ def _run_concurrently(client: ControlClient, work: Callable[[T], None], items: I
         raise
 
 
-def _pack_batches(items: Iterable[tuple[int, bytes]]) -> Iterator[list[tuple[int, bytes]]]:
-    """Group (index, content) pairs into batches that fit in one request."""
-    batch: list[tuple[int, bytes]] = []
+def pack_batches(
+    items: Iterable[T], get_size: Callable[[T], int], limit_bytes: int = MAX_BATCH_BYTES
+) -> Iterator[list[T]]:
+    """Group `items` into batches that fit in one request."""
+    batch: list[T] = []
     size = 0
-    for index, data in items:
-        if len(batch) == MAX_BATCH_ENTRIES or size + len(data) > MAX_BATCH_BYTES:
+    for item in items:
+        is_full = len(batch) == MAX_BATCH_ENTRIES or size + get_size(item) > limit_bytes
+        if batch and is_full:
             yield batch
             batch, size = [], 0
-        batch.append((index, data))
-        size += len(data)
+        batch.append(item)
+        size += get_size(item)
     if batch:
         yield batch
 

@@ -188,6 +188,7 @@ class Cache:
         no_wait: bool = False,
         pin: bool = False,
         link: bool = False,
+        spread: bool = False,
         follow_links: bool = False,
         times: bool = False,
         checksum: bool = False,
@@ -213,6 +214,8 @@ class Cache:
             pin: Keep later versions on this node too; see `pin`.
             link: Allow the node to link to the file, or to the large files of a directory, instead
                 of copying. They must not be modified afterwards.
+            spread: Import each file of a directory as the entry "`name`/FILE", on trusted machines
+                that have room. Calling it again resumes, and deletes nothing.
             follow_links: Import the targets of symlinks in a directory instead of the links.
             times: Record modification times, which exports restore. They become part of a
                 directory's digest.
@@ -228,6 +231,7 @@ class Cache:
             Conflict: If the name already has different content, or `if_digest` does not match.
             IntegrityError: If `name` is a digest that does not match the content.
             NoSpace: If the content does not fit in the cache.
+            PartialFailure: With `spread`, if only some of the files were imported.
             SourceChanged: If the file is modified during the import.
             TimedOut: If the import takes longer than `timeout_s`.
             UsageError: If `path` does not exist.
@@ -242,6 +246,7 @@ class Cache:
             copies,
             pin=pin,
             link=link,
+            spread=spread,
             follow_links=follow_links,
             times=times,
             checksum=checksum,
@@ -250,7 +255,12 @@ class Cache:
             if_digest=if_digest,
         )
         path_filter = PathFilter.from_patterns(include, exclude, read_exclude_files(exclude_from))
-        return import_path(self._start_call(timeout_s), request, progress, path_filter)
+        client = self._start_call(timeout_s)
+        if not spread:
+            return import_path(client, request, progress, path_filter)
+        from gossipcache.client.commands.spread.command import import_spread  # It is slow to load.
+
+        return import_spread(client, request, progress, path_filter)
 
     def import_bytes(
         self,

@@ -35,6 +35,9 @@ _ROUTES: tuple[tuple[type[Request[Any]], Callable[[ApiCall, Any], object]], ...]
             schedulers_only=request.schedulers_only
         )
     ),
+    requests.MachinesRequest.handled_by(
+        lambda call, _: call.node.services.handover.list_machines()
+    ),
     requests.ClocksRequest.handled_by(
         lambda call, _: call.node.services.health.measure_clock_skews()
     ),

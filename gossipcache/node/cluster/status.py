@@ -322,6 +322,7 @@ class StatusReporter:
                 received_bytes=metrics.value("patch_received_bytes"),
                 rebuilt_bytes=metrics.value("patch_rebuilt_bytes"),
             ),
+            evictable_bytes=self.catalog.estimate_evictable_bytes(),
         )
 
     async def refresh_used_bytes(self) -> None:

@@ -173,6 +173,8 @@ class StatusResponse(Message, frozen=True, kw_only=True, tag="status"):
     """The offline schedulers that the ring still needs."""
     mirror: MirrorCounts = MirrorCounts()
     patches: PatchCounts = PatchCounts()
+    evictable_bytes: Count = 0
+    """At most how much of `store_bytes` would make way for an import."""
 
 
 NONCE_BYTES = 16

@@ -32,7 +32,7 @@ from gossipcache.system.journal import Journal
 from gossipcache.transfer.store.borrowed import BorrowedFiles
 from gossipcache.transfer.store.name_index import NameIndex
 from gossipcache.transfer.store.rows import Blob, Deletion, Reference, Segment
-from gossipcache.transfer.store.usage_tally import UsageTally
+from gossipcache.transfer.store.usage_tally import UsageTally, is_plain
 
 # The first byte of a journal key.
 _BLOB, _TASK, _DELETION, _INITIALIZED = b"b", b"t", b"d", b"i"
@@ -119,6 +119,16 @@ class Catalog:
     def used_bytes(self) -> int:
         """The space that is charged to all blobs."""
         return self._used_bytes + self.borrowed.abandoned_bytes
+
+    def estimate_evictable_bytes(self) -> int:
+        """Return the space that imports do not take. Some of it may be pinned, or a last copy."""
+        linkable = filter(None, map(self.find_blob, list(self.linkable_blobs)))
+        untallied = (blob for blob in linkable if not is_plain(blob))
+        imported_bytes = self.usage.bytes_by_reason["imported"]
+        for blob in untallied:
+            if self.usage.get_reason(blob.blob_id) == "imported":
+                imported_bytes += self.count_own_bytes(blob)
+        return max(0, self.used_bytes - imported_bytes)
 
     @property
     def is_initialized(self) -> bool:

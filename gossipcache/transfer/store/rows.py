@@ -259,7 +259,7 @@ class Reference(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     is_pending: bool = False
     """Whether a publish is in progress. If so, the reference stays whatever the record says."""
     is_imported: bool = False
-    """Whether the content was imported on this node, perhaps under a name that was then copied."""
+    """Whether the content was imported on this node or spread to it, perhaps under another name."""
 
     @classmethod
     def create(

@@ -15,6 +15,7 @@ from gossipcache.auth import invites, trust
 from gossipcache.auth.credentials import Credentials, decode_credentials, encode_credentials
 from gossipcache.dht.membership import member
 from gossipcache.dht.membership.table import MemberTable
+from gossipcache.dht.placement import rank_nodes
 from gossipcache.dht.records import epoch
 from gossipcache.dht.records.acceptor import _compute_fingerprint
 from gossipcache.dht.records.task_record import TaskRecord, decode_record, encode_record
@@ -29,7 +30,6 @@ from gossipcache.home.identity import read_credentials
 from gossipcache.model.config import ALL_ROLES
 from gossipcache.model.ids import BlobId, TaskId, derive_task_id, normalize_cid
 from gossipcache.node.commands.single_flight import _ClaimChain
-from gossipcache.node.copies.replicator import rank_nodes
 from gossipcache.node.names.conflicts import _build_copy_manifest
 from gossipcache.protocol import manifest
 from gossipcache.protocol.codec import decode, encode, encode_builtins, to_validated_builtins

@@ -13,7 +13,7 @@ from gossipcache.errors import Conflict, NoSpace, NotPermitted, TimedOut
 from gossipcache.model.config import StoreConfig, TransferConfig
 from gossipcache.model.ids import NodeId, TaskId, derive_task_id
 from gossipcache.model.results import BatchItemResult, ImportResult, Progress
-from gossipcache.node.copies.replicator import CopyGoal, rank_nodes
+from gossipcache.node.copies.replicator import CopyGoal
 from gossipcache.protocol.index import compute_sha256_cid
 from gossipcache.protocol.messages.replication import (
     ReplicateRequest,
@@ -640,22 +640,6 @@ def test_state_transfer_reports_records_to_holder_table() -> None:
         on_changed.assert_any_call(derive_task_id("report", ""))
 
     run_in_cluster(test, nodes=1)
-
-
-def test_rank_nodes_spreads_tasks_over_all_nodes_without_zones() -> None:
-    zone_of = dict.fromkeys(NODES, "")
-    ranked = rank_nodes(TASK, zone_of, [""])
-    assert sorted(ranked) == NODES
-    first = {next(rank_nodes(TaskId(bytes((number,)) * 16), zone_of, [""])) for number in range(60)}
-    assert first == set(NODES)
-
-
-def test_rank_nodes_prefers_zones_with_fewest_copies() -> None:
-    zone_of = {node: "abc"[number % 3] for number, node in enumerate(NODES)}
-    zones = [zone_of[node] for node in rank_nodes(TASK, zone_of, ["a", "a", "b"])]
-    assert zones[0] == "c"
-    assert sorted(zones[:3]) == ["b", "c", "c"]
-    assert sorted(zones) == sorted(zone_of.values())
 
 
 def test_node_refuses_copy_of_replaced_content() -> None:

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 
 from msgspec.structs import replace
 
@@ -14,9 +12,10 @@ from gossipcache.client.commands.import_.sources import (
     add_file_attributes,
     read_small_file,
 )
+from gossipcache.client.commands.import_.space_advice import advise_for_file
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.client.transport.caller_errors import mark_errors
-from gossipcache.errors import NoSpace, advise_option
+from gossipcache.errors import NoSpace
 from gossipcache.model.path_filter import ALL_PATHS, PathFilter
 from gossipcache.model.results import ImportResult, ProgressCallback
 from gossipcache.requests import MAX_SMALL_IMPORT_BYTES, ImportRequest
@@ -51,26 +50,17 @@ def _send_path(
         # Imported here because only directories need the slow hashing and encoding modules.
         from gossipcache.client.commands.import_.tree import import_tree
 
-        with _suggest_link(client, request):
-            return import_tree(client.home, client.upload, request, path_filter, on_progress)
+        return import_tree(client, request, path_filter, on_progress)
     small_file = None if request.link else read_small_file(request, MAX_SMALL_IMPORT_BYTES)
     if small_file is not None:
         return client.import_small(*small_file, on_progress)
-    if source.is_regular_file:
-        with source.open() as file, _suggest_link(client, request):
-            status = os.fstat(file.fileno())
-            request = add_file_attributes(request, status.st_mode, status.st_mtime_ns)
+    if not source.is_regular_file:
+        return client.upload(request, source.iter_chunks(), on_progress)
+    with source.open() as file:
+        status = os.fstat(file.fileno())
+        request = add_file_attributes(request, status.st_mode, status.st_mtime_ns)
+        try:
             return client.send(request, on_progress, fds=[file.fileno()])
-    return client.upload(request, source.iter_chunks(), on_progress)
-
-
-@contextmanager
-def _suggest_link(client: ControlClient, request: ImportRequest) -> Iterator[None]:
-    try:
-        yield
-    except NoSpace as error:
-        if not (request.link or client.uses_system_node):
-            advise_option(
-                error, f"add `link=True` to import large files without copying them; {error.hint}"
-            )
-        raise
+        except NoSpace as error:
+            advise_for_file(error, client, request, status.st_size)
+            raise

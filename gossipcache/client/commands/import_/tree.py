@@ -5,17 +5,20 @@ from __future__ import annotations
 import heapq
 import os
 import time
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from gossipcache.client.commands.import_.space_advice import advise_for_directory
+from gossipcache.client.transport.api import ControlClient
 from gossipcache.client.transport.caller_errors import convert_os_error
 from gossipcache.errors import (
     BaseUnusable,
     Conflict,
     LinkRefused,
+    NoSpace,
     NotPermitted,
     SourceChanged,
     advise_option,
@@ -38,7 +41,6 @@ from gossipcache.files.stat_cache import (
     is_settled,
 )
 from gossipcache.files.stat_cache_files import StatCacheFile
-from gossipcache.home.directory import Home
 from gossipcache.model.path_filter import PathFilter
 from gossipcache.model.results import ImportResult, Progress, ProgressCallback
 from gossipcache.protocol.blob import LARGE_FILE_BYTES, MAX_SEGMENTS
@@ -46,14 +48,10 @@ from gossipcache.protocol.listing import DirectoryEntry
 from gossipcache.protocol.tree_stream import PASSED, UNCHANGED
 from gossipcache.requests import ImportRequest
 from gossipcache.system.disk import OsDisk, OsFile
-from gossipcache.system.filesystem import Buffer, DiskFile
+from gossipcache.system.filesystem import Buffer, DiskFile, decode_path
 from gossipcache.system.mapped_writes import may_have_mapped_writer
 from gossipcache.system.thread_call import ThreadCall
 
-Upload = Callable[
-    [ImportRequest, Iterable[Buffer], ProgressCallback | None, Sequence[int]], ImportResult
-]
-"""Sends a request with its body and its descriptors, and then reports the node's progress."""
 LFS_WARNING = (
     "a Git LFS clone has its large files twice, and every machine downloads both;"
     " to avoid that, import it with `exclude='.git'`"
@@ -61,8 +59,7 @@ LFS_WARNING = (
 
 
 def import_tree(
-    home: Home,
-    upload: Upload,
+    client: ControlClient,
     request: ImportRequest,
     path_filter: PathFilter,
     on_progress: ProgressCallback | None,
@@ -70,7 +67,7 @@ def import_tree(
     """Import the directory at `request.path`, and remember the state of its files."""
     assert request.path is not None
     root = request.path
-    cache_file = StatCacheFile(home, "import", root)
+    cache_file = StatCacheFile(client.home, "import", root)
     cache = cache_file.load()
     if request.checksum or not cache.has_checked_writers:
         cache = StatCache()
@@ -90,19 +87,7 @@ def import_tree(
         is_guarded = request.replace and is_unconditional and _is_empty(tree)
         if is_guarded:
             request = replace(request, replace=False)
-        large_paths = _choose_large_files(tree)
-        while True:
-            try:
-                result, mapped = _send_tree(upload, request, tree, cache, large_paths, on_progress)
-                break
-            except BaseUnusable:
-                if not cache.base:
-                    raise
-                cache = StatCache()
-            except LinkRefused:  # The node belongs to another user, or is short of descriptors.
-                if not large_paths:
-                    raise
-                large_paths = []
+        result, mapped = _send_with_fallbacks(client, request, tree, cache, on_progress)
     except Conflict as error:
         if not is_guarded:
             raise
@@ -115,6 +100,11 @@ def import_tree(
     except SourceChanged as error:
         exclusions = format_exclusions(_find_changed(tree, tree.entries))
         advise_option(error, f"{error.hint}, or add {exclusions}")
+        raise
+    except NoSpace as error:
+        sizes = {decode_path(entry.path): entry.size for entry in tree.draft_listing.files()}
+        linkable_bytes = sum(sizes[decode_path(path)] for path in _choose_large_files(tree))
+        advise_for_directory(error, client, request, sizes, linkable_bytes)
         raise
     except NotPermitted:
         check_readable(OsDisk(), root, tree)  # If a file is the cause, name all of them.
@@ -136,6 +126,28 @@ def import_tree(
     if _has_lfs_objects(tree):
         warnings += (LFS_WARNING,)
     return replace(result, skipped=tuple(tree.skipped), warnings=warnings)
+
+
+def _send_with_fallbacks(
+    client: ControlClient,
+    request: ImportRequest,
+    tree: ScannedTree,
+    cache: StatCache,
+    on_progress: ProgressCallback | None,
+) -> tuple[ImportResult, set[bytes]]:
+    """Call `_send_tree`, and do without each shortcut that the node refuses."""
+    large_paths = _choose_large_files(tree)
+    while True:
+        try:
+            return _send_tree(client, request, tree, cache, large_paths, on_progress)
+        except BaseUnusable:
+            if not cache.base:
+                raise
+            cache = StatCache()
+        except LinkRefused:  # The node belongs to another user, or is short of descriptors.
+            if not large_paths:
+                raise
+            large_paths = []
 
 
 def _has_lfs_objects(tree: ScannedTree) -> bool:
@@ -160,7 +172,7 @@ def _find_changed(tree: ScannedTree, paths: Iterable[bytes]) -> list[bytes]:
 
 
 def _send_tree(
-    upload: Upload,
+    client: ControlClient,
     request: ImportRequest,
     tree: ScannedTree,
     cache: StatCache,
@@ -203,9 +215,9 @@ def _send_tree(
         )
         parts = stack.enter_context(closing(_read_ahead(serialize())))
         if on_progress is None:
-            return upload(request, parts, None, fds), mapped
+            return client.upload(request, parts, None, fds), mapped
         progress = _UploadProgress(on_progress, total_bytes)
-        return upload(request, progress.count(parts), progress.relay, fds), mapped
+        return client.upload(request, progress.count(parts), progress.relay, fds), mapped
 
 
 @dataclass

@@ -1,0 +1,63 @@
+"""Decide which machines get the files of `import --spread`. Nothing is changed here."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from gossipcache.dht.placement import BoundedPlacement
+from gossipcache.errors import NoSpace
+from gossipcache.model.ids import derive_task_id
+from gossipcache.model.results import ClusterEntry, StorageMachine
+from gossipcache.model.units import format_count, format_size
+
+
+class SpreadPlan(NamedTuple):
+    """Where the files go."""
+
+    holders: dict[str, str]
+    """The value of `ImportRequest.holders` for each name."""
+    transit_bytes: int
+    """The room that this machine has, beyond its share, for the files that pass through it."""
+
+
+def plan_spread(
+    sizes: Mapping[str, int],
+    tag: str,
+    copies: int,
+    entries: Mapping[str, ClusterEntry],
+    machines: Sequence[StorageMachine],
+) -> SpreadPlan:
+    """Assign each name in `sizes` to `copies` machines, or to all if there are fewer.
+
+    A name that is among the existing `entries` stays where it is. Raises `NoSpace`.
+    """
+    count = min(copies, len(machines))
+    holders = {name: _list_holders(entries.get(name)) for name in sizes}
+    total_bytes = sum(size * max(0, count - len(holders[name])) for name, size in sizes.items())
+    placement = BoundedPlacement(machines, total_bytes)
+    assigned = {}
+    for name in sorted(sizes, key=sizes.__getitem__, reverse=True):
+        chosen = placement.assign(derive_task_id(name, tag), sizes[name], count, holders[name])
+        if not chosen or len(chosen) < count:
+            raise _make_no_room_error(name, total_bytes, machines)
+        assigned[name] = ",".join(machine.id for machine in chosen)
+    local = [machine for machine in machines if machine.is_local]
+    transit_bytes = sum(item.room_bytes - placement.added_bytes[item.id] for item in local)
+    return SpreadPlan(assigned, transit_bytes)
+
+
+def _list_holders(entry: ClusterEntry | None) -> list[str]:
+    return [] if entry is None else [holder.node for holder in entry.holders]
+
+
+def _make_no_room_error(name: str, total_bytes: int, machines: Sequence[StorageMachine]) -> NoSpace:
+    room_bytes = sum(machine.room_bytes for machine in machines)
+    cause = f"too few machines would have room for {name!r}"
+    if total_bytes > room_bytes:
+        online = format_count(len(machines), "trusted machine")
+        cause = f"there is room for {format_size(room_bytes)} on the {online} online"
+    return NoSpace(
+        f"cannot spread {format_size(total_bytes)}: {cause}",
+        "add or start machines, or free up space; 'gossipcache status' shows how full each is",
+    )
