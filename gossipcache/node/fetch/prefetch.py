@@ -117,9 +117,8 @@ class Prefetcher:
                 references.append(item.reference)
                 blobs.append(item.inline.blob)
         if references:
-            await self.space.make_room(sum(item.size for item in references), Priority.CACHE)
             with suppress(NoSpace):
-                await self.fetcher.store_references(references, blobs)
+                await self.fetcher.store_small_blobs(references, blobs, Priority.CACHE)
         return selections
 
 

@@ -42,10 +42,12 @@ from gossipcache.transfer.download.progress import (
 from gossipcache.transfer.download.runner import (
     Downloader,
     PieceDemand,
+    ReservationRunner,
     SessionFactory,
     SpaceEvictor,
     SpaceReclaimer,
     SuppliedPiece,
+    reserve_once,
 )
 from gossipcache.transfer.merkle import DigestTree
 from gossipcache.transfer.store.rows import Reference
@@ -505,6 +507,7 @@ class DownloadManager:
         compute_digest: str | None = None,
         reclaim_space: SpaceReclaimer | None = None,
         evict_for_pieces: SpaceEvictor | None = None,
+        run_reservation: ReservationRunner = reserve_once,
         fetch_all: bool = True,
         linger_s: float = 0.0,
         source: NodeId | None = None,
@@ -528,6 +531,7 @@ class DownloadManager:
             compute_digest: See `PieceDemand`. Ignored if the download is running.
             reclaim_space: Likewise.
             evict_for_pieces: Likewise.
+            run_reservation: Likewise.
             fetch_all: If false, this caller needs only the pieces that it passes to
                 `DownloadHandle.prioritize_pieces` or `DownloadHandle.want_pieces`.
             linger_s: How long to keep downloading if this caller is the last to leave.
@@ -548,6 +552,7 @@ class DownloadManager:
             compute_digest=compute_digest,
             reclaim_space=reclaim_space,
             evict_for_pieces=evict_for_pieces,
+            run_reservation=run_reservation,
             patch_sources=patch_sources,
         )
         with self._downloader.store.catalog.protect(reference.blob_id):
