@@ -35,6 +35,10 @@ class PinTable:
         if index in self._task_ids:
             self._members_by_index[index] = frozenset(members)
 
+    def list_task_ids(self) -> list[TaskId]:
+        """Return the pinned tasks, and the members of the pinned indexes."""
+        return list(self._task_ids.union(*list(self._members_by_index.values())))
+
     def is_member(self, task_id: TaskId) -> bool:
         """Return whether a pinned index lists this task."""
         return any(task_id in members for members in list(self._members_by_index.values()))

@@ -6,6 +6,7 @@ the others, only stat(2) knows about holes and shared files; see `UsageMeter`.
 
 from __future__ import annotations
 
+from collections import Counter
 from functools import lru_cache
 from typing import Final, get_args
 
@@ -25,10 +26,15 @@ class UsageTally:
 
     Attributes:
         bytes_by_reason: The totals. "metadata" includes an estimate of the blobs' sidecars.
+        imported_sizes: The size of the imports' current versions, by the key of their publisher.
+        copied_size: The same for the downloads that ask for several copies. Unlike the totals,
+            these two count a blob for each of its references, whether or not it is plain.
     """
 
     def __init__(self) -> None:
         self.bytes_by_reason = dict.fromkeys(REASONS, 0)
+        self.imported_sizes: Counter[bytes] = Counter()
+        self.copied_size = 0
         self._counts: dict[BlobId, tuple[int, ...]] = {}
         """How many references each blob has for each of `REASONS`."""
 
@@ -47,6 +53,10 @@ class UsageTally:
 
     def count_reference(self, reference: Reference, blob: Blob | None, sign: int) -> None:
         """Add a reference to `blob`, or subtract it if `sign` is -1."""
+        if reference.is_original:
+            self.imported_sizes[reference.key] += sign * reference.size
+        elif reference.is_current and reference.copies > 1:
+            self.copied_size += sign * reference.size
         self.count_blob(blob, -1)
         counts = list(self._counts.get(reference.blob_id, _NO_REFERENCES))
         counts[REASONS.index(find_reason(reference, is_complete=True))] += sign
