@@ -57,6 +57,14 @@ groups:
           summary: "{{ $value }} files have too few copies"
           runbook: docs/how-to/respond-to-alerts.md#gossipcachecopiesmissing
 
+      - alert: GossipcacheFilesWithoutCopy
+        expr: sum by (job) (gossipcache_entries_without_copy) > 0
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} files have no copy on an online machine"
+          runbook: docs/how-to/respond-to-alerts.md#gossipcachefileswithoutcopy
+
       - alert: GossipcacheNoSpace
         expr: increase(gossipcache_command_failures_total{cause="no_space"}[15m]) > 0
         labels: {severity: warning}

@@ -85,7 +85,7 @@ def doctor_command(options: GlobalOptions, cid: str | None, tag: str) -> int:
     """Diagnose problems with this node.
 
     Checks the configuration, the disk, connectivity to other members and their clocks, then imports
-    and exports a test file. The exit code is 1 if any check fails.
+    and exports a test file. The exit code is 1 if any check fails, or a file is lost for good.
     """
     findings = list(run_checks(options.home))
     if cid is not None:
@@ -283,6 +283,9 @@ def _check_cluster(client: ControlClient) -> Iterator[DoctorFinding]:
     overview = client.send(OverviewRequest(schedulers_only=True), timeout_s=CHECK_TIMEOUT_S)
     for problem in overview.problems:
         yield DoctorFinding("cluster", False, problem.message, problem.hint)
+    # A machine that is merely off, or a cluster with fewer machines than copies, has lost nothing.
+    for warning in overview.copy_warnings:
+        yield DoctorFinding("copies", True, warning.message, warning.hint)
     if overview.degraded is not False:
         hint = "run 'gossipcache members' to check for offline machines"
         yield DoctorFinding("records", False, format_record_health(overview), hint)

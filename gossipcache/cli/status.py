@@ -25,7 +25,7 @@ from gossipcache.client.commands.maintenance import collect_status
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.home.directory import SYSTEM_SOCKET
 from gossipcache.model.ids import MIRROR_PREFIX
-from gossipcache.model.results import MemberInfo, NodeStatus, StatusResult, TransferInfo
+from gossipcache.model.results import CacheSize, MemberInfo, NodeStatus, StatusResult, TransferInfo
 from gossipcache.model.units import format_count, format_size, format_truncated_list
 
 MAX_MACHINES = 16
@@ -43,6 +43,9 @@ _SOCKET_REASONS = {
 @global_options
 def status_command(options: GlobalOptions, verbose: bool) -> None:
     """Show the machines, this one's disk and the running transfers.
+
+    CACHE is how much of its quota a machine uses. With over 32 machines, only the schedulers are
+    asked for that.
 
     Anything that needs attention follows as a warning. The exit code is 4 if the node is not
     running. With --json, the details that -v shows are under 'node'.
@@ -111,13 +114,36 @@ def _format_machines(status: StatusResult, home: str | None) -> Iterator[str]:
         return format_state(member)
 
     # In a large cluster, the machines that need attention must not be the ones that are cut off.
-    members = sorted(status.members, key=lambda member: (describe(member) == "online", member.name))
+    def rank(member: MemberInfo) -> tuple[bool, int, str]:
+        cache = status.caches.get(member.id)
+        percent = -1 if cache is None else _compute_percent_full(cache)
+        return describe(member) == "online", -percent, member.name
+
+    members = sorted(status.members, key=rank)
     shown = members[:MAX_MACHINES]
-    rows = [(member.name, format_address(member.address), describe(member)) for member in shown]
-    yield from format_table(("MACHINE", "ADDRESS", "STATE"), sorted(rows))
+    rows = [
+        (
+            member.name,
+            format_address(member.address),
+            describe(member),
+            _format_cache_size(status.caches.get(member.id)),
+        )
+        for member in shown
+    ]
+    yield from format_table(("MACHINE", "ADDRESS", "STATE", "CACHE"), sorted(rows))
     if len(members) > len(shown):
         hint = adapt_to_shell("run 'gossipcache members'", home)
         yield f"and {len(members) - len(shown)} more; {hint}"
+
+
+def _compute_percent_full(cache: CacheSize) -> int:
+    return 100 * cache.store_bytes // max(cache.quota_bytes, 1)
+
+
+def _format_cache_size(cache: CacheSize | None) -> str:
+    if cache is None:
+        return "-"
+    return f"{_compute_percent_full(cache)}% of {format_size(cache.quota_bytes)}"
 
 
 def _format_details(node: NodeStatus, local: _LocalState) -> list[str]:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import random
 from collections import OrderedDict, deque
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import islice
 from math import inf
 
-from gossipcache.model.ids import BlobId, NodeId, TaskId
-from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.model.ids import BlobId, NodeId, TaskId, is_internal
+from gossipcache.protocol.manifest import Manifest, SignedManifest
 from gossipcache.protocol.messages.schedule import (
     MAX_TASKS_PER_MESSAGE,
     AnnounceBatch,
@@ -20,6 +20,7 @@ from gossipcache.protocol.messages.schedule import (
     HeartbeatResponse,
 )
 from gossipcache.schedule.announced_set import AnnouncedSet
+from gossipcache.schedule.shortages import Finding, Shortage, ShortageTable
 from gossipcache.schedule.swarm_state import ClusterState, RecordView
 
 HEARTBEAT_TIMEOUT_S = 30.0
@@ -33,6 +34,8 @@ MAX_OFFLINE_HOLDERS_PER_TASK = 8
 SPARE_SAMPLE_SIZE = 256
 UNDER_REPLICATED_SAMPLE_SIZE = 512
 RECOUNT_BATCH_SIZE = 256
+BACKLOG_BATCH_SIZE = 256
+"""A holder that announces this many tasks at once probably has more."""
 
 
 @dataclass(slots=True)
@@ -71,8 +74,11 @@ class HolderTable:
     node_id: NodeId
     cluster: ClusterState
     rng: random.Random
+    is_downloading: Callable[[TaskId], bool]
+    """Returns whether any node has a download session for a task."""
 
     def __post_init__(self) -> None:
+        self.shortages = ShortageTable(self._examine_shortage)
         self._nodes: OrderedDict[NodeId, _Holder] = OrderedDict()
         """Ordered by expiry time."""
         self._holders: dict[TaskId, tuple[_Holder, ...]] = {}
@@ -90,6 +96,8 @@ class HolderTable:
         self.cluster.require_live_member(sender)
         if batch.fresh:
             self._remove_node(sender)
+        if len(batch.held) >= BACKLOG_BATCH_SIZE:
+            self.shortages.on_backlog(now)
         holder = self._refresh_holder(sender, now)
         for task_id in batch.withdrawn:
             self._withdraw_entry(holder, task_id)
@@ -117,6 +125,7 @@ class HolderTable:
     def on_record_changed(self, task_id: TaskId) -> None:
         """Flag the holders that know an older version, and count the task's copies again."""
         if task_id not in self._holders and task_id not in self._offline_holders:
+            self._recount(task_id)
             return
         record = self.cluster.record_of(task_id)
         if record is not None and record.manifest is None:
@@ -223,11 +232,15 @@ class HolderTable:
     def mark_offline(self, node_id: NodeId) -> None:
         """Remove a node's entries, and remember which copies it had."""
         holder = self._remove_node(node_id)
+        # A live node's heartbeats may have lapsed because we were paused. It will announce again.
+        is_down = not self.cluster.is_alive(node_id)
         for task_id in holder.announced:
             held = holder.announced[task_id]
             is_deleted = task_id in holder.changed and self.cluster.get_manifest(task_id) is None
             if is_deleted or not (held.complete and held.is_current):
                 continue
+            if is_down:
+                self.shortages.on_copy_lost(task_id)
             offline = (*self._offline_holders.pop(task_id, ()), (node_id, held.blob_id))
             self._offline_holders[task_id] = offline[:MAX_OFFLINE_HOLDERS_PER_TASK]
         while len(self._offline_holders) > MAX_TASKS_WITH_OFFLINE_HOLDERS:
@@ -318,6 +331,9 @@ class HolderTable:
         self._forget_offline_holder(task_id, holder.node_id)
         if task_id not in holder.announced:
             return
+        held = holder.announced[task_id]
+        if held.complete and held.is_current:
+            self.shortages.on_copy_lost(task_id)
         holder.announced.remove(task_id)
         for flags in (holder.changed, holder.spare, holder.under_replicated):
             _clear_flag(flags, task_id)
@@ -333,7 +349,7 @@ class HolderTable:
         holder = self._nodes.pop(node_id, None) or _Holder(node_id)
         for task_id in holder.announced:
             self._remove_holder(task_id, holder)
-        self._recount_queue += (task_id for task_id in holder.announced if task_id in self._holders)
+        self._recount_queue += holder.announced
         self.recount_next_batch()
         return holder
 
@@ -355,8 +371,10 @@ class HolderTable:
 
     def _recount(self, task_id: TaskId) -> None:
         """Count the task's copies, and flag it as spare or under-replicated for its holders."""
-        holders = self._holders.get(task_id)
-        if holders is None:
+        holders = self._holders.get(task_id, ())
+        if not holders and not self.shortages.is_filed(task_id):
+            # A holder usually follows, so the record is not worth decoding yet.
+            self.shortages.suspect(task_id, has_copy=False)
             return
         current = self.cluster.get_manifest(task_id)
         copies: dict[NodeId, None] = {}
@@ -370,6 +388,10 @@ class HolderTable:
             missing_count = current.manifest.copies - len(counted)
             if missing_count:
                 repairer = self._choose_repairer(current, copies)
+        if current is not None and _must_last(current.manifest) and (missing_count or not copies):
+            self.shortages.suspect(task_id, has_copy=bool(copies))
+        else:
+            self.shortages.clear(task_id)
         for holder in holders:
             # Originals would crowd a publisher's few downloads out of its sample.
             is_download = holder.node_id in copies and not holder.announced[task_id].is_original
@@ -380,6 +402,27 @@ class HolderTable:
                 ).missing_count = missing_count
             else:
                 _clear_flag(holder.under_replicated, task_id)
+
+    def _examine_shortage(self, task_id: TaskId) -> Finding | None:
+        """Return what the task lacks, or None if it needs nothing or is about to get it."""
+        current = self.cluster.get_manifest(task_id)
+        if current is None or not _must_last(current.manifest):
+            return None
+        manifest = current.manifest
+        copies = self.list_copies(task_id, current.blob_id, manifest.piece_count)
+        if len(self.select_counted_copies(current, copies)) == manifest.copies:
+            return None
+        if copies and self.is_downloading(task_id) and not self.shortages.is_filed(task_id):
+            self.shortages.suspect(task_id, has_copy=True)
+            return None
+        shortage: Shortage
+        if self.node_id not in self.cluster.replicas_of(task_id):
+            shortage = "not_replica"
+        elif not self._is_first_live_replica(task_id):
+            shortage = "reported_elsewhere"
+        else:
+            shortage = "too_few" if copies else "no_copy"
+        return Finding(shortage, manifest.expires_at)
 
     def _choose_repairer(self, current: SignedManifest, copies: Collection[NodeId]) -> NodeId:
         """Return the holder that requests missing copies.
@@ -400,6 +443,11 @@ class HolderTable:
             index = self.rng.randrange(len(remaining))
             remaining[index], remaining[-1] = remaining[-1], remaining[index]
             yield remaining.pop()
+
+
+def _must_last(manifest: Manifest) -> bool:
+    """Return whether a user would miss this content. What a mirror fetches is only cached."""
+    return manifest.retention != "cache" and not is_internal(manifest.cid)
 
 
 def _flag_change(holder: _Holder, task_id: TaskId, record: RecordView | None) -> None:

@@ -108,7 +108,7 @@ class Scheduler:
     ) -> None:
         self._node_id = node_id
         self._cluster = cluster
-        self.holders = HolderTable(node_id, cluster, rng)
+        self.holders = HolderTable(node_id, cluster, rng, self._is_downloading)
         self._assigner = ParentAssigner(cluster, self.holders, rng)
         self._sessions = SessionTable()
         self._reassignments: list[tuple[float, NodeId, SwarmKey]] = []
@@ -365,12 +365,13 @@ class Scheduler:
         while self._reassignments and self._get_scheduled_child(self._reassignments[0]) is None:
             heapq.heappop(self._reassignments)
         reassignment = self._reassignments[0][0] if self._reassignments else inf
-        return min(reassignment, self.holders.next_timeout())
+        return min(reassignment, self.holders.next_timeout(), self.holders.shortages.next_timeout())
 
     def handle_timeout(self, now: float) -> list[PushAssignment]:
         """Expire holders and sessions, and run the reassignments that are due."""
         effects: list[PushAssignment] = []
         self.holders.recount_next_batch()
+        self.holders.shortages.review_next_batch(now)
         for node_id in self.holders.list_expired(now):
             self.holders.mark_offline(node_id)
             effects += self._replace_offline_parent(node_id, now)
@@ -385,6 +386,9 @@ class Scheduler:
             elif not child.is_complete:
                 effects += self._reassign_child(child, "rescored", now)
         return effects
+
+    def _is_downloading(self, task_id: TaskId) -> bool:
+        return bool(self._sessions.list_swarms(task_id))
 
     def _is_replica(self, task_id: TaskId) -> bool:
         return self._node_id in self._cluster.replicas_of(task_id)

@@ -6,6 +6,7 @@ from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 
 import trio
 
@@ -13,7 +14,14 @@ from gossipcache.errors import GossipcacheError, IntegrityError
 from gossipcache.model.ids import BlobId, NodeId, TaskId
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.net.interface import Peer, RpcTransport
-from gossipcache.protocol.messages.diagnostics import ListTransfersRequest, ListTransfersResponse
+from gossipcache.protocol.messages.diagnostics import (
+    MAX_SAMPLED_NAMES,
+    ListTransfersRequest,
+    ListTransfersResponse,
+    MissingCopies,
+    NameSample,
+)
+from gossipcache.protocol.messages.records import TaskName
 from gossipcache.protocol.messages.schedule import (
     AnnounceRequest,
     AnnounceResponse,
@@ -32,6 +40,7 @@ from gossipcache.protocol.messages.schedule import (
 )
 from gossipcache.protocol.messages.transfer import MAX_SUGGESTED_HOLDERS
 from gossipcache.schedule.scheduler import PushAssignment, Scheduler
+from gossipcache.schedule.shortages import Shortage
 from gossipcache.schedule.signing import verify_announcement
 from gossipcache.schedule.swarm_state import ClusterState
 from gossipcache.system.concurrency import Wakeup, run_and_log_errors, supervise
@@ -56,6 +65,7 @@ class SchedulerServer:
         self._scheduler = Scheduler(self.me, self.cluster, self.env.rng)
         self._outbox: deque[PushAssignment] = deque()
         self._wakeup = Wakeup()
+        self._ring_digest = b""
         self.transport.register_handler(AnnounceRequest, self._on_announce)
         self.transport.register_handler(HeartbeatRequest, self._on_heartbeat)
         self.transport.register_handler(HoldersRequest, self._on_holders_request)
@@ -75,6 +85,7 @@ class SchedulerServer:
     async def _schedule_loop(self, nursery: trio.Nursery) -> None:
         while True:
             self._outbox += self._scheduler.handle_timeout(trio.current_time())
+            self._scheduler.holders.shortages.drop_expired(self.env.wall_time())
             self._log_decisions()
             while self._outbox:
                 push = self._outbox.popleft()
@@ -108,10 +119,35 @@ class SchedulerServer:
 
     def on_record_changed(self, task_id: TaskId) -> None:
         """Notify the holders and children of a task whose record was written."""
+        shortages = self._scheduler.holders.shortages
+        review_at = shortages.next_timeout()
         effects = self._scheduler.on_record_changed(task_id)
-        if effects:
+        if effects or shortages.next_timeout() < review_at:
             self._outbox += effects
             self._wakeup.notify()
+
+    def on_members_changed(self, ring_digest: bytes) -> None:
+        """Review the tasks that lack copies, if the ring is another one."""
+        if ring_digest != self._ring_digest:
+            self._ring_digest = ring_digest
+            self._scheduler.holders.shortages.on_ring_changed(trio.current_time())
+            self._wakeup.notify()
+
+    def report_missing_copies(self) -> MissingCopies:
+        """Return the names that lack copies, and that no other scheduler reports."""
+        shortages = self._scheduler.holders.shortages
+        shortages.drop_expired(self.env.wall_time())
+        return MissingCopies(
+            without_copy=self._sample_names("no_copy"),
+            too_few=self._sample_names("too_few"),
+            is_announcing=shortages.has_backlog(trio.current_time()),
+        )
+
+    def _sample_names(self, shortage: Shortage) -> NameSample:
+        task_ids = self._scheduler.holders.shortages.get_tasks(shortage)
+        found = map(self.cluster.get_manifest, islice(task_ids, MAX_SAMPLED_NAMES))
+        names = (TaskName(item.manifest.cid, item.manifest.tag) for item in found if item)
+        return NameSample(len(task_ids), tuple(names))
 
     def list_offline_holders(self, task_id: TaskId) -> tuple[NodeId, ...]:
         """Return the nodes that had a complete copy of the task when they went offline."""

@@ -120,6 +120,11 @@ class Metrics(Collector):
             " the nodes that store an entry counts it, and not while a holder is within its grace"
             " period.",
         )
+        self.entries_without_copy = gauge(
+            "entries_without_copy",
+            "Entries of which no online node has a complete copy, except those that are only"
+            " cached or mirrored. Only one scheduler counts each.",
+        )
         self.pieces_corrupt = counter(
             "pieces_corrupt", "Stored pieces that failed verification when read from disk."
         )

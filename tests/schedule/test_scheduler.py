@@ -57,6 +57,7 @@ from gossipcache.schedule.scheduler import (
     PushAssignment,
 )
 from gossipcache.schedule.session import MIN_REPORT_INTERVAL_S
+from gossipcache.schedule.shortages import ANNOUNCEMENT_WAIT_S
 from gossipcache.schedule.swarm_state import STARVATION_TIMEOUT_S
 from gossipcache.schedule.zone_stripes import FETCHER_STALL_TIMEOUT_S
 from tests.fakes.identities import identity
@@ -1053,7 +1054,11 @@ class TestSessions:
         replica.register(CHILDREN[0], TASK, 1)
         advance(replica, HEARTBEAT_TIMEOUT_S + 1)
         assert send_report(replica, CHILDREN[0], 2).status == "unregistered"
-        assert replica.scheduler.next_timeout() == math.inf
+        # The holder has expired too, so the review of its task is the only timer that remains.
+        scheduler = replica.scheduler
+        assert scheduler.next_timeout() == scheduler.holders.shortages.next_timeout()
+        advance(replica, 2 * ANNOUNCEMENT_WAIT_S)
+        assert scheduler.next_timeout() == math.inf
 
     def test_new_session_replaces_previous_one(self, replica: SchedulerHarness) -> None:
         replica.register(CHILDREN[0], TASK)

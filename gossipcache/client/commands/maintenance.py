@@ -15,6 +15,8 @@ from gossipcache.files.scratch import remove_abandoned_scratch
 from gossipcache.model.hints import format_command
 from gossipcache.model.ids import derive_task_id
 from gossipcache.model.results import (
+    CacheSize,
+    ClusterOverview,
     ErrorReport,
     GcResult,
     NodeStatus,
@@ -24,6 +26,8 @@ from gossipcache.model.results import (
 from gossipcache.protocol.builds import find_incompatible_members, find_other_builds
 
 STATUS_TIMEOUT_S = 5.0
+MAX_POLLED_MACHINES = 32
+"""In a larger cluster, only the schedulers are asked, because each machine takes a connection."""
 
 
 def collect_status(client: ControlClient) -> StatusResult:
@@ -31,15 +35,15 @@ def collect_status(client: ControlClient) -> StatusResult:
     send = partial(client.send, timeout_s=STATUS_TIMEOUT_S)
     node = send(requests.StatusRequest())
     members = send(requests.MembersRequest()).members
-    # Only the schedulers know the state of the records.
-    overview = send(requests.OverviewRequest(schedulers_only=True))
+    is_large = sum(member.reachable for member in members) > MAX_POLLED_MACHINES
+    overview = send(requests.OverviewRequest(schedulers_only=is_large))
     node = replace(node, epoch=overview.epoch, degraded=overview.degraded)
     build_problems = (
         find_outdated_node(client, node),
         find_incompatible_members(members),
         find_other_builds(node.version, node.build, members),
     )
-    problems = (*overview.problems, *filter(None, build_problems))
+    problems = (*overview.problems, *overview.copy_warnings, *filter(None, build_problems))
     online_names = {member.name for member in members if member.reachable}
     for member in members:
         if not member.reachable and member.name in online_names:
@@ -57,7 +61,16 @@ def collect_status(client: ControlClient) -> StatusResult:
     transfers: tuple[TransferInfo, ...] = ()
     with suppress(NodeUnreachable, TimedOut):
         transfers = send(requests.TransfersRequest()).transfers
-    return StatusResult(node, members, disk, transfers, problems)
+    caches = _get_cache_sizes(overview) | {node.id: CacheSize(node.store_bytes, node.quota_bytes)}
+    return StatusResult(node, members, disk, transfers, problems, caches)
+
+
+def _get_cache_sizes(overview: ClusterOverview) -> dict[str, CacheSize]:
+    return {
+        member.id: CacheSize(member.usage.store_bytes, member.usage.quota_bytes)
+        for member in overview.members
+        if member.usage is not None and member.state == "alive" and not member.failure
+    }
 
 
 def find_outdated_node(client: ControlClient, node: NodeStatus) -> ErrorReport | None:

@@ -52,7 +52,7 @@ async function loadPermission() {
 async function showHealth() {
   const [{ members: all }, health, status] = await Promise.all([
     call("GET", "members"), call("GET", "overview", { query: { schedulers_only: true } }), call("GET", "status")]);
-  const problems = [...health.problems, ...health.build_problems];
+  const problems = [...health.problems, ...health.copy_warnings, ...health.build_problems];
   const away = all.filter((one) => one.state === "dead" || one.state === "suspect");
   const alive = all.filter((one) => one.state === "alive").length;
   const state = away.length || problems.length ? "warn" : "good";

@@ -118,15 +118,20 @@ function countSchedulers() {
 
 // Tiles
 
-function healthTile({ degraded, problems, build_problems: buildProblems }, schedulers, conflicts) {
+function healthTile(overview, schedulers, conflicts) {
+  const { degraded, problems, build_problems: buildProblems } = overview;
+  const { entries_without_copy: withoutCopy, entries_under_replicated: underReplicated } = overview;
   if (degraded === null) return tile("Health", "bad", "Unknown", "no scheduler responds");
   const troubled = members.filter((one) => ["warn", "bad"].includes(one.status.level));
   const causes = [...Map.groupBy(troubled, (one) => one.status.text)].map(([text, all]) => `${all.length} ${text}`);
+  if (withoutCopy) causes.push(`${formatCount(withoutCopy, "file")} without a copy`);
+  if (underReplicated) causes.push(`${formatCount(underReplicated, "file")} with too few copies`);
   if (schedulers.areTooFew) causes.push("too few schedulers");
   if (buildProblems.length) causes.push("mixed builds");
   if (conflicts.count) causes.push(formatCount(conflicts.count, "conflict"));
   if (problems.length && !causes.length) causes.push("see the warning above");
   if (degraded) return tile("Health", "bad", "Degraded", causes.join(", "));
+  if (withoutCopy) return tile("Health", "bad", "Files missing", causes.join(", "));
   if (causes.length) return tile("Health", "warn", "Warning", causes.join(", "));
   return tile("Health", "good", "Healthy", "no problems found");
 }

@@ -183,7 +183,7 @@ class RecordDependencies:
     get_holders: Callable[[TaskId, BlobId, int], Sequence[NodeId]]
     """Returns the nodes known to have a complete copy of a task's blob of that many pieces."""
     on_changed: Callable[[TaskId], None]
-    """Called when this replica accepts or copies a new version of a record."""
+    """Called when this replica loads, accepts or copies a new version of a record."""
     on_reset: Callable[[], None]
     """Called when this replica has discarded its records, because it met a higher epoch."""
     on_disk_fault: Callable[[DiskFault], None]
@@ -268,7 +268,7 @@ class RecordServer:
         )
         self._proposer = Proposer(self.acceptor, self, self.env.rng)
         self._unreported_changes: list[TaskId] = []
-        """The transferred records and expired offers that have yet to be reported."""
+        """The loaded or transferred records and expired offers that have yet to be reported."""
         self._reconfigurer = Reconfigurer(
             self._proposer, self.dependencies.view, on_transferred=self._unreported_changes.extend
         )
@@ -296,6 +296,8 @@ class RecordServer:
                 self.acceptor.reset()
             self._is_journal_void = False
             await self._update_names()
+            # No holder will announce a record that has lost its last copy.
+            self._unreported_changes += self.acceptor.registers
             self.is_loading = False
             async with self._background.open() as nursery:
                 task_status.started()

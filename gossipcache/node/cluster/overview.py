@@ -20,6 +20,7 @@ from gossipcache.model.ids import CONFLICT_TAG_PREFIX, NodeId
 from gossipcache.model.results import ClusterOverview, ErrorReport, MemberOverview, MemberUsage
 from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.net.interface import RpcTransport
+from gossipcache.node.cluster.copy_problems import describe_missing_copies
 from gossipcache.node.cluster.health_checks import MAX_FAILURE_MESSAGE_CHARS
 from gossipcache.node.cluster.status import StatusReporter
 from gossipcache.protocol.messages.diagnostics import StatusRequest, StatusResponse
@@ -74,6 +75,7 @@ class StatusPoller:
             if member.is_scheduler and poll.status and _is_responding(member, poll)
         ]
         degraded = [report for report in reports if report.is_degraded]
+        copies = describe_missing_copies([report.missing_copies for report in reports])
         members = [self._describe_member(*item) for item in polls]
         if not schedulers_only:
             members += [
@@ -83,10 +85,13 @@ class StatusPoller:
         return ClusterOverview(
             epoch=max([self.records.epoch_counter, *(report.epoch for report in reports)]),
             degraded=bool(degraded) if reports else None,
-            problems=self._add_degraded_records(problems, degraded),
+            problems=(*self._add_degraded_records(problems, degraded), *copies.losses),
             members=tuple(members),
             traffic_interval_s=TRAFFIC_INTERVAL_S,
             build_problems=self.status.list_build_problems(),
+            copy_warnings=copies.warnings,
+            entries_without_copy=copies.without_copy_count,
+            entries_under_replicated=copies.under_replicated_count,
         )
 
     def _add_degraded_records(

@@ -34,9 +34,11 @@ from gossipcache.net.interface import Peer
 from gossipcache.node.members import Members
 from gossipcache.protocol.builds import find_incompatible_members, find_other_builds
 from gossipcache.protocol.messages.diagnostics import (
+    MAX_AWAITED_MACHINES,
     MAX_LISTED_CONFLICTS,
     MAX_OFFLINE_SCHEDULERS,
     MirrorCounts,
+    MissingCopies,
     PatchCounts,
     StatusRequest,
     StatusResponse,
@@ -74,6 +76,7 @@ class StatusReporter:
     limits: TransferLimits
     list_recent_conflicts: Callable[[], list[TaskName]]
     replay_failures: Mapping[TaskId, str]
+    report_missing_copies: Callable[[], MissingCopies]
     _started_at: float = field(default_factory=trio.current_time)
     _was_ready: bool = False
 
@@ -250,6 +253,7 @@ class StatusReporter:
             }
         )
         metrics.entries.set(self.catalog.task_count)
+        metrics.entries_without_copy.set(self.report_missing_copies().without_copy.count)
         metrics.store_used_bytes.set(self.catalog.used_bytes)
         metrics.store_quota_bytes.set(self.quota.limit_bytes)
         members = Counter(member.state for member in self.membership.members())
@@ -323,7 +327,31 @@ class StatusReporter:
                 rebuilt_bytes=metrics.value("patch_rebuilt_bytes"),
             ),
             evictable_bytes=self.catalog.estimate_evictable_bytes(),
+            missing_copies=self._add_awaited_machines(self.report_missing_copies()),
         )
+
+    def _add_awaited_machines(self, report: MissingCopies) -> MissingCopies:
+        """Add the machines that may yet bring the missing copies back."""
+        if not (report.without_copy.count or report.too_few.count):
+            return report
+        membership = self.membership
+        names = {saved.node_id: saved.name for saved in membership.absent}
+        names |= {NodeId(bytes.fromhex(item.id)): item.name for item in self.list_members()}
+        candidates = {
+            *membership.list_recently_down(math.inf, math.inf),
+            *(saved.node_id for saved in membership.absent),
+            *filter(membership.get_disk_fault, names),
+        }
+        awaited, is_announcing = set[str](), report.is_announcing
+        for node in sorted(candidates & names.keys()):
+            if membership.is_forgotten(node) or self.trust.is_node_revoked(node):
+                continue
+            if membership.is_alive(node) and not membership.get_disk_fault(node):
+                is_announcing = True  # It has just returned.
+            else:
+                awaited.add(names[node])
+        listed = tuple(sorted(awaited)[:MAX_AWAITED_MACHINES])
+        return replace(report, awaited=listed, is_announcing=is_announcing)
 
     async def refresh_used_bytes(self) -> None:
         """Count the linked files that users have deleted. A failing disk leaves the old figure."""

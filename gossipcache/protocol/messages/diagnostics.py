@@ -129,7 +129,10 @@ class AvailabilityResponse(Message, frozen=True, kw_only=True, tag="known_cause"
 
 MAX_LISTED_CONFLICTS = 10
 MAX_OFFLINE_SCHEDULERS = 64
+MAX_SAMPLED_NAMES = 3
+MAX_AWAITED_MACHINES = 64
 
+MachineName = Annotated[str, Meta(max_length=64)]
 Rates = Annotated[tuple[Count, ...], Meta(max_length=60)]
 
 
@@ -151,6 +154,25 @@ class PatchCounts(CompactRecord, frozen=True):
 
     received_bytes: Count = 0
     rebuilt_bytes: Count = 0
+
+
+class NameSample(CompactRecord, frozen=True):
+    """A number of names, and a few of them."""
+
+    count: Count = 0
+    names: Annotated[tuple[TaskName, ...], Meta(max_length=MAX_SAMPLED_NAMES)] = ()
+
+
+class MissingCopies(CompactRecord, frozen=True):
+    """The names that lack copies, among those of which a scheduler is the first live replica."""
+
+    without_copy: NameSample = NameSample()
+    too_few: NameSample = NameSample()
+    """These have a copy, but fewer than their manifests ask for."""
+    awaited: Annotated[tuple[MachineName, ...], Meta(max_length=MAX_AWAITED_MACHINES)] = ()
+    """The offline machines that may bring copies back. Empty if no copy is missing."""
+    is_announcing: bool = False
+    """Whether an online machine may have copies that it has yet to announce."""
 
 
 class StatusResponse(Message, frozen=True, kw_only=True, tag="status"):
@@ -175,6 +197,8 @@ class StatusResponse(Message, frozen=True, kw_only=True, tag="status"):
     patches: PatchCounts = PatchCounts()
     evictable_bytes: Count = 0
     """At most how much of `store_bytes` would make way for an import."""
+    missing_copies: MissingCopies = MissingCopies()
+    """It counts only from a scheduler."""
 
 
 NONCE_BYTES = 16
