@@ -121,7 +121,10 @@ class Host:
             file.write(struct.pack("d", offset_s))
 
     def list_doctor_failures(self) -> list[str]:
-        """Return the failed checks of `doctor`, except its notice of conflict copies."""
+        """Return the failed checks of `doctor`, except its notices of conflicts and lost files.
+
+        A fault may destroy the only copy of a new file. `wait_for_repair` judges each such loss.
+        """
         checks = json.loads(self.run_command("doctor").stdout)["checks"]
         return [
             f"doctor fails on {self.name}: {check['check']}: {check['detail']}"
@@ -129,6 +132,7 @@ class Host:
             if not check["ok"]
             and check["check"] not in UNRELATED_DOCTOR_CHECKS
             and CONFLICT_TAG_PREFIX not in check["detail"]
+            and "no machine has a copy" not in check["detail"]
         ]
 
     def terminate(self) -> None:
