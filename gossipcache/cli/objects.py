@@ -33,10 +33,12 @@ from gossipcache.cli.output import (
 from gossipcache.cli.output_paths import check_output_path
 from gossipcache.client.commands.export.command import build_export_request, export
 from gossipcache.client.commands.export.destination import is_stdout
-from gossipcache.client.commands.name_lookup import look_up_name, strip_trailing_slash
+from gossipcache.client.commands.folders.listing import Folder
+from gossipcache.client.commands.name_lookup import look_up_name, strip_slash
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import (
     EntryNotFound,
+    FolderUnavailable,
     Interrupted,
 )
 from gossipcache.model.results import ExportResult, StatResult
@@ -56,7 +58,7 @@ from gossipcache.requests import (
 )
 
 
-@click.command("stat", epilog=format_examples("stat model -t v2"))
+@click.command("stat", epilog=format_examples("stat model -t v2", "stat run-7/step-900/"))
 @task_argument("digest", "publisher", "consistent")
 @request_options(StatRequest)
 @no_start_option
@@ -66,9 +68,15 @@ def stat_command(options: GlobalOptions, /, task: TaskQuery, **fields: Any) -> N
 
     Checks that the first eight nodes with a copy are reachable. The exit code is 3 if NAME does not
     exist, and 4 if no copy is reachable. --json adds further details, such as the content's hash.
+
+    For a folder, the exit code is 4 unless every file in it has a reachable copy.
     """
-    request = StatRequest(strip_trailing_slash(options.connect, task), **fields)
-    info = options.connect().send(request)
+    with look_up_name(options.connect, task) as found:
+        if isinstance(found, Folder):
+            _stat_folder(options, found, StatRequest(task, **fields))
+            return
+        request = StatRequest(found, **fields)
+        info = options.connect().send(request)
     if request.local and not info.local.complete:
         raise EntryNotFound(
             f"{request.task.cid!r} is not fully cached on this node",
@@ -79,12 +87,24 @@ def stat_command(options: GlobalOptions, /, task: TaskQuery, **fields: Any) -> N
     options.print_result(info, _format_stat_result(info))
 
 
+def _stat_folder(options: GlobalOptions, folder: Folder, request: StatRequest) -> None:
+    from gossipcache.client.commands.folders.stat import stat_folder
+
+    try:
+        info = stat_folder(options.connect(), folder, request)
+    except FolderUnavailable as error:
+        options.print_result(error.result, _format_folder(error.result))
+        raise
+    options.print_result(info, _format_folder(info))
+
+
 @click.command(
     "export",
     epilog=format_examples(
         "export models/weights.bin",
         "export model /srv/ --delete --dry-run",
         "export model/config.json -",
+        "export run-7/step-900/ checkpoint",
         "export model --hosts gpu2,gpu3 --include '*.json'",
         "export dataset - | tar x",
     ),
@@ -108,22 +128,44 @@ def export_command(
 ) -> None:
     """Download a file or directory from the cache.
 
-    NAME may continue with a path inside a directory. PATH defaults to the last component of NAME.
-    If PATH ends with a slash, the output is saved inside it.
+    NAME may continue with a path inside a directory, or be a folder, which ends with a slash. PATH
+    defaults to the last component of NAME. If PATH ends with a slash, the output is saved in it.
     """
     if target == "":
         raise click.UsageError("invalid output path: ''")
     target = target or "./"
-    with look_up_name(options.connect, task) as task:
-        if hosts:
-            _export_to_hosts(options, ExportRequest(task, PurePath(target), **flags), target, hosts)
+    with look_up_name(options.connect, task) as found:
+        if isinstance(found, Folder):
+            _export_folder(options, found, target, hosts, flags)
             return
-        check_output_path(options, task.cid, target)
-        request = build_export_request(task, target, **flags)
+        if hosts:
+            request = ExportRequest(found, PurePath(target), **flags)
+            _export_to_hosts(options, request, target, hosts)
+            return
+        check_output_path(options, found.cid, target)
+        request = build_export_request(found, target, **flags)
         client = options.connect()
         start_debug_log_if_requested()
         with options.create_progress_bar("export", writes_stdout=is_stdout(target)) as bar:
             result = export(client, request, bar)
+    print_export_result(options, result, target, dry_run=request.dry_run)
+
+
+def _export_folder(
+    options: GlobalOptions,
+    folder: Folder,
+    target: str,
+    hosts: tuple[str, ...],
+    flags: dict[str, Any],
+) -> None:
+    from gossipcache.client.commands.folders.export import export_folder, make_hosts_error
+
+    if hosts:
+        raise make_hosts_error(folder)
+    check_output_path(options, folder.task.cid, target)
+    request = build_export_request(strip_slash(folder.task), target, **flags)
+    with options.create_progress_bar("export") as bar:
+        result = export_folder(options.connect(), folder, request, bar)
     print_export_result(options, result, target, dry_run=request.dry_run)
 
 
@@ -288,6 +330,16 @@ def _confirm(client: ControlClient, prompt: str) -> None:
         is_confirmed = click.confirm(escape_control_chars(prompt), err=True)
     if not is_confirmed:
         raise Interrupted("deletion cancelled", "pass --yes to skip the prompt")
+
+
+def _format_folder(info: StatResult) -> list[str]:
+    fields = [
+        ("folder", format_task_name(info)),
+        ("files", str(info.files)),
+        ("size", f"{format_size(info.size)} ({format_count(info.size, 'byte')})"),
+        ("fewest copies", str(info.fewest_copies)),
+    ]
+    return format_fields(fields + [("unavailable", name) for name in info.unavailable])
 
 
 def _format_stat_result(info: StatResult) -> list[str]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import fsspec
 import pytest
 
 from gossipcache.errors import Conflict, EntryNotFound
@@ -39,19 +38,6 @@ def test_name_that_ends_with_slash_stays_reachable(run: RunCli, daemon: Embedded
     assert run("export", "model/", "-").out == "marker"
     assert run("delete", "model/").code == 0
     assert daemon.cache.exists("model")
-
-
-@pytest.mark.parametrize("name", ["run", "run/"])
-def test_hint_fetches_folder_that_was_saved_file_by_file(daemon: EmbeddedDaemon, name: str) -> None:
-    daemon.put("run/a", b"a")
-    daemon.put("run/inner/b", b"b")
-    with pytest.raises(EntryNotFound) as caught:
-        daemon.cache.get(name)
-    exec(caught.value.hint.partition("Python: ")[2], {"fsspec": fsspec})
-    assert (Path("DIR/a").read_text(), Path("DIR/inner/b").read_text()) == ("a", "b")
-    with pytest.raises(EntryNotFound) as caught:
-        daemon.cache.get("ru")
-    assert "fsspec" not in caught.value.hint
 
 
 def test_conflict_advises_delete_only_for_directory(run: RunCli) -> None:

@@ -86,9 +86,28 @@ def export_files(
     client: ControlClient, requests: Sequence[ExportRequest]
 ) -> list[ExportResult | GossipcacheError]:
     """Run the exports and return their outcomes, in the order of `requests`."""
-    from gossipcache.system.disk import OsDisk
+
+    def run_alone(request: ExportRequest) -> ExportResult:
+        with use_basic_hints():
+            return export(client, request)
 
     results: dict[int, ExportResult | GossipcacheError] = {}
+    export_small_files(client, requests, results.__setitem__, os.urandom(8).hex())
+    return run_remaining(client, requests, results, run_alone)
+
+
+def export_small_files(
+    client: ControlClient,
+    requests: Sequence[ExportRequest],
+    on_outcome: Callable[[int, ExportResult | GossipcacheError], None],
+    token: str,
+) -> None:
+    """Run the exports that a batch can do, and report each by its index, from any thread.
+
+    `token` names the temporary files.
+    """
+    from gossipcache.system.disk import OsDisk
+
     indexes = (
         index
         for index, request in enumerate(requests)
@@ -106,18 +125,13 @@ def export_files(
             for position, fetch_result, data in client.run_batch(BatchFetchRequest(), entries):
                 if not isinstance(fetch_result, GossipcacheError):
                     fetched[batch[position]] = data, fetch_result
-        outcomes = write_small_outputs(OsDisk(), requests, fetched, os.urandom(8).hex())
+        outcomes = write_small_outputs(OsDisk(), requests, fetched, f"{token}-{batch[0]:x}")
         for index, outcome in outcomes.items():
             if isinstance(outcome, ExportResult):
                 outcome = replace(outcome, seconds=time.monotonic() - started)
-            results[index] = outcome
-
-    def run_alone(request: ExportRequest) -> ExportResult:
-        with use_basic_hints():
-            return export(client, request)
+            on_outcome(index, outcome)
 
     run_concurrently(client, run, pack_batches(indexes, lambda _: 0))
-    return run_remaining(client, requests, results, run_alone)
 
 
 def write_small_outputs(
@@ -168,6 +182,28 @@ def run_remaining(
     run_concurrently(client, run, [n for n in range(len(requests)) if n not in results])
     not_reached = TimedOut("cannot start on the file: no time is left", LONGER_TIMEOUT_HINT)
     return [results.get(index, not_reached) for index in range(len(requests))]
+
+
+def run_until_failure(client: ControlClient, items: Sequence[T], work: Callable[[T], R]) -> list[R]:
+    """Return the result of `work` for each item, or raise the first error. No work starts after it.
+
+    That suits the parts of one whole. Each of them could wait in turn for the same lost machine.
+    """
+    results: dict[int, R] = {}
+    errors: list[GossipcacheError] = []
+
+    def run(index: int) -> None:
+        try:
+            results[index] = work(items[index])
+        except GossipcacheError as error:
+            errors.append(error)
+
+    run_concurrently(client, run, takewhile(lambda _: not errors, range(len(items))))
+    if errors:
+        raise errors[0]
+    if len(results) < len(items):
+        raise TimedOut("cannot start on the other files: no time is left", LONGER_TIMEOUT_HINT)
+    return [results[index] for index in range(len(items))]
 
 
 def run_concurrently(

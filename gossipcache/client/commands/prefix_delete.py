@@ -6,18 +6,18 @@ from contextlib import suppress
 
 from gossipcache.client.checkouts.cache import CheckoutCache
 from gossipcache.client.commands.batches import run_remaining
+from gossipcache.client.commands.folders.listing import require_complete
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import (
     Conflict,
     EntryNotFound,
     GossipcacheError,
     PartialFailure,
-    TimedOut,
     UsageError,
     from_code,
 )
 from gossipcache.model.ids import is_sha256_cid
-from gossipcache.model.results import ClusterEntry, ClusterTasks, PrefixDeleteResult
+from gossipcache.model.results import ClusterEntry, PrefixDeleteResult
 from gossipcache.requests import (
     MAX_BATCH_ENTRIES,
     ConfirmDeletionRequest,
@@ -25,17 +25,6 @@ from gossipcache.requests import (
     ResolveRequest,
     TaskQuery,
 )
-
-
-def require_complete(listing: ClusterTasks, prefix: str) -> tuple[ClusterEntry, ...]:
-    """Return the tasks under `prefix`, or raise `TimedOut` if a scheduler did not respond."""
-    if listing.silent:
-        names = ", ".join(node.name for node in listing.silent)
-        raise TimedOut(
-            f"cannot list {prefix!r}: no response from schedulers {names}",
-            "run 'gossipcache members' to check their state, then try again",
-        )
-    return listing.entries
 
 
 def plan_deletion(client: ControlClient, prefix: str, keep_last: int) -> PrefixDeleteResult:

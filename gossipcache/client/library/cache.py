@@ -22,12 +22,15 @@ from gossipcache.client.checkouts.repair import has_links, repair_checkout
 from gossipcache.client.commands.batches import export_files, import_files, require_success
 from gossipcache.client.commands.export.command import build_export_request, export
 from gossipcache.client.commands.export.member_paths import check_not_member
+from gossipcache.client.commands.folders.export import export_folder, make_hosts_error
+from gossipcache.client.commands.folders.listing import Folder, require_complete
+from gossipcache.client.commands.folders.stat import stat_folder
 from gossipcache.client.commands.import_.command import import_path
 from gossipcache.client.commands.import_.sources import choose_name
 from gossipcache.client.commands.maintenance import collect_garbage, collect_status
-from gossipcache.client.commands.name_lookup import look_up_name, strip_trailing_slash
+from gossipcache.client.commands.name_lookup import find_target, look_up_name, strip_slash
 from gossipcache.client.commands.once import get_or_create, move_output
-from gossipcache.client.commands.prefix_delete import plan_deletion, require_complete, run_deletion
+from gossipcache.client.commands.prefix_delete import plan_deletion, run_deletion
 from gossipcache.client.library.arguments import (
     AnyContent,
     AnyPath,
@@ -114,7 +117,9 @@ class Cache:
     `gossipcache.errors`.
 
     These arguments have the same meaning in every method:
-        name: The entry's name, such as "model" or "team/data.parquet".
+        name: The entry's name, such as "model" or "team/data.parquet". `export`, `get`, `stat`,
+            `exists`, `copy`, `move` and `push` also take a *folder*, such as "run/step-3/", which
+            stands for all entries of the tag whose names start with it.
         tag: A version tag, such as "v1". Each tag of a name is a separate entry.
         digest: Accept only content with this digest: "sha256:…", "blake3:…" or "tree:…".
         publisher: Accept only content published by the node with this id, in hex.
@@ -379,7 +384,8 @@ class Cache:
     def _get(
         self, client: ControlClient, task: TaskQuery, progress: ProgressCallback | None
     ) -> Path:
-        with look_up_name(lambda: client, task) as task:
+        with look_up_name(lambda: client, task) as found:
+            task = strip_slash(task) if isinstance(found, Folder) else found
             resolve = requests.ResolveRequest(task)
             info = client.send(resolve)
         while True:
@@ -793,7 +799,8 @@ class Cache:
         """Download an entry to `path`. The output is verified and appears atomically.
 
         Args:
-            name: A name, or a path inside a directory, such as "model/config.json".
+            name: A name, or a path inside a directory, such as "model/config.json". Of a folder,
+                each file appears by itself, and `delete` and `hosts` are refused.
             path: The destination. A string that ends with a slash means "inside this directory".
                 A directory is merged into an existing one file by file. Files that already have
                 the right content are not rewritten, and other files are named in a warning.
@@ -831,7 +838,8 @@ class Cache:
             UsageError: If `delete` would empty your home or an unrelated directory. Also if `path`
                 is a string that names a member, such as "gpu3:data".
         """
-        connect = partial(self._connect, Deadline(timeout_s))
+        deadline = Deadline(timeout_s)
+        connect = partial(self._connect, deadline)
         task = TaskQuery(name, tag, digest, publisher, version)
         flags = {
             "local": local,
@@ -854,14 +862,19 @@ class Cache:
             hosts = [hosts] if isinstance(hosts, str) else list(hosts)
         if isinstance(path, str):  # A `Path` has lost the `./` that would exempt it.
             check_not_member(connect, path, hosts or (), _suggest_arguments)
-        with look_up_name(connect, task) as task:
+        with look_up_name(connect, task) as found:
+            if isinstance(found, Folder):
+                if hosts is not None:
+                    raise make_hosts_error(found)
+                request = build_export_request(strip_slash(task), target, **options)
+                return export_folder(self._clone()._connect(deadline), found, request, progress)
             if hosts is None:
-                request = build_export_request(task, target, **options)
+                request = build_export_request(found, target, **options)
                 return export(connect(), request, progress)
             from gossipcache.client.commands.remote_export.command import RemoteExport
 
             target = os.fspath(path)  # Each host expands `~` for itself.
-            request = ExportRequest(task, PurePath(target), **options)
+            request = ExportRequest(found, PurePath(target), **options)
             remote = RemoteExport(connect(), request, target, hosts, may_start_node=self._start)
         return remote.run_for_library(progress)
 
@@ -904,7 +917,9 @@ class Cache:
             TimedOut: If the lookup takes longer than `timeout_s`.
         """
         connect = partial(self._connect, Deadline(timeout_s))
-        task = strip_trailing_slash(connect, TaskQuery(name, tag))
+        task = find_target(connect, TaskQuery(name, tag))
+        if isinstance(task, Folder):
+            return True
         request = requests.StatRequest(
             task, timeout_s=timeout_s or DEFAULT_TIMEOUT_S, holders=False
         )
@@ -926,17 +941,24 @@ class Cache:
     ) -> StatResult:
         """Return an entry's size, digest and publisher, and the nodes that have it.
 
+        For a folder, return the number of its `files`, their `size` and their `fewest_copies`.
+
         Args:
             local: Check only this node's cache.
 
         Raises:
             EntryNotFound: If the entry does not exist.
-            NodeUnreachable: If no copy is reachable.
+            NodeUnreachable: If no copy is reachable. If that is so for any file of a folder, this
+                is a `FolderUnavailable`, which has the `result`.
             TimedOut: If the lookup takes longer than `timeout_s`.
         """
         connect = partial(self._connect, Deadline(timeout_s))
-        task = strip_trailing_slash(connect, TaskQuery(name, tag, digest, publisher))
-        return connect().send(requests.StatRequest(task, local, timeout_s or DEFAULT_TIMEOUT_S))
+        task = TaskQuery(name, tag, digest, publisher)
+        request = requests.StatRequest(task, local, timeout_s or DEFAULT_TIMEOUT_S)
+        found = find_target(connect, task)
+        if isinstance(found, Folder):
+            return stat_folder(connect(), found, request)
+        return connect().send(replace(request, task=found))
 
     def watch(
         self, name: str, tag: str = "", *, timeout_s: float | None = None

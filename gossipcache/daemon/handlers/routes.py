@@ -76,6 +76,9 @@ _ROUTES: tuple[tuple[type[Request[Any]], Callable[[ApiCall, Any], object]], ...]
     requests.LookupRequest.handled_by(
         lambda call, request: call.node.services.maintenance.look_up(request.entry_ids)
     ),
+    requests.ProbeRequest.handled_by(
+        lambda call, request: call.node.services.inspector.probe_members(request.nodes)
+    ),
     requests.PinsRequest.handled_by(lambda call, _: call.node.services.pins.list_pins()),
     requests.BatchImportRequest.handled_by(imports.import_batch),
     requests.BatchFetchRequest.handled_by(exports.fetch_batch),

@@ -1,0 +1,75 @@
+"""Find the entries of a folder."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from gossipcache.client.transport.api import ControlClient
+from gossipcache.errors import QuorumLost, TimedOut, UsageError
+from gossipcache.model.results import ClusterEntry, ClusterTasks
+from gossipcache.model.warnings import OFFLINE_CAUSE
+from gossipcache.requests import TaskQuery
+
+
+class Folder(Struct, frozen=True):
+    """A folder, as one complete listing has found it."""
+
+    task: TaskQuery
+    """The prefix, which ends with a slash, and the tag."""
+    entries: tuple[ClusterEntry, ...]
+    """Sorted by name."""
+    is_degraded: bool
+    """Whether offline machines may have provisional writes. No other write is missing."""
+
+    @property
+    def files(self) -> list[ClusterEntry]:
+        """The entries that are no markers. An imported directory is one of them."""
+        return [entry for entry in self.entries if not is_marker(entry)]
+
+    @property
+    def size(self) -> int:
+        return sum(entry.size for entry in self.entries)
+
+    def get_path(self, entry: ClusterEntry) -> str:
+        """Return the rest of an entry's name. Any member may have chosen that text."""
+        return entry.name[len(self.task.cid) :]
+
+    def build_query(self, entry: ClusterEntry) -> TaskQuery:
+        return replace(self.task, cid=entry.name)
+
+
+def is_marker(entry: ClusterEntry) -> bool:
+    """Return whether an entry only says that a folder exists, as S3 clients write one."""
+    return entry.name.endswith("/") and entry.kind == "file" and not entry.size
+
+
+def require_complete(listing: ClusterTasks, prefix: str) -> tuple[ClusterEntry, ...]:
+    """Return the tasks under `prefix`, or raise `TimedOut` if a scheduler did not respond."""
+    if listing.silent:
+        names = ", ".join(node.name for node in listing.silent)
+        raise TimedOut(
+            f"cannot list {prefix!r}: no response from schedulers {names}",
+            "run 'gossipcache members' to check their state, then try again",
+        )
+    return listing.entries
+
+
+def list_folder(client: ControlClient, task: TaskQuery) -> Folder:
+    """List the folder `task`, which may be empty. Raises `TimedOut` rather than miss an entry."""
+    listing = client.list_cluster_tasks(task.cid)
+    if listing.degraded and task.consistent:
+        raise QuorumLost(f"cannot list {task.cid!r}: {OFFLINE_CAUSE}")
+    entries = (entry for entry in require_complete(listing, task.cid) if entry.tag == task.tag)
+    return Folder(task, tuple(entries), listing.degraded)
+
+
+def check_unconstrained(task: TaskQuery) -> None:
+    """Raise `UsageError` if the query for a folder asks for what only an entry has."""
+    for option in ("digest", "publisher", "version"):
+        if getattr(task, option) is not None:
+            raise UsageError(
+                f"cannot select the {option} of {task.display_name}: it is a folder, and each of"
+                " its files has its own",
+                f"omit `{option}`, or name one of the files",
+            )

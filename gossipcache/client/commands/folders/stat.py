@@ -1,0 +1,116 @@
+"""Describe a folder, and find out whether all of its files can be read."""
+
+from __future__ import annotations
+
+import math
+
+from gossipcache.client.checkouts.cache import look_up_tasks
+from gossipcache.client.commands.folders.listing import Folder, list_folder
+from gossipcache.client.transport.api import ControlClient
+from gossipcache.client.transport.deadline import Deadline
+from gossipcache.errors import EntryNotFound, FolderUnavailable
+from gossipcache.model.hints import format_command
+from gossipcache.model.results import ClusterEntry, HolderProbe, LocalCopy, StatResult
+from gossipcache.model.units import format_count, format_truncated_list
+from gossipcache.requests import ProbeRequest, StatRequest
+
+RELIST_INTERVAL_S = 0.5
+
+
+def stat_folder(client: ControlClient, folder: Folder, request: StatRequest) -> StatResult:
+    """Describe `folder`. Its listing names the holders, and each of them is probed once.
+
+    Raises:
+        FolderUnavailable: Some file has no reachable copy.
+        EntryNotFound: With `request.local`, this node lacks some file.
+    """
+    if request.local:
+        check_cached(client, folder)
+        return _describe(folder, dict.fromkeys(folder.files, 1), cached=folder.files)
+    patience = Deadline(min(client.deadline.remaining_s, request.timeout_s or math.inf))
+    while True:
+        probe = _probe_holders(client, folder)
+        # A scheduler that has just taken over a record knows no holders until they announce
+        # themselves.
+        may_change = not probe.is_settled and any(
+            entry.size and not entry.copies for entry in folder.files
+        )
+        if not may_change or patience.remaining_s < 2 * RELIST_INTERVAL_S:
+            break
+        client.deadline.sleep(RELIST_INTERVAL_S, "list the holders")
+        folder = list_folder(client, folder.task)
+        if not folder.files:
+            raise EntryNotFound(f"cannot find {folder.task.display_name}: it was deleted")
+    copies = {entry: _count_reachable_copies(entry, probe) for entry in folder.files}
+    cached = [entry for entry in folder.files if _is_held_by(entry, probe.node)]
+    result = _describe(folder, copies, cached=cached)
+    if result.unavailable:
+        raise _make_unavailable_error(result)
+    return result
+
+
+def check_cached(client: ControlClient, folder: Folder) -> None:
+    """Raise `EntryNotFound` unless this node has the listed version of every file."""
+    digests = look_up_tasks(client, [entry.entry_id for entry in folder.files]).digests
+    missing = [entry.name for entry in folder.files if digests.get(entry.entry_id) != entry.digest]
+    if missing:
+        raise EntryNotFound(
+            f"{folder.task.display_name} is not fully cached on this node, which lacks"
+            f" {format_truncated_list(missing)}",
+            "omit `local` to use the other nodes too",
+        )
+
+
+def _probe_holders(client: ControlClient, folder: Folder) -> HolderProbe:
+    nodes = sorted({holder.node for entry in folder.files for holder in entry.holders})
+    return client.send(ProbeRequest(tuple(nodes)))
+
+
+def _count_reachable_copies(entry: ClusterEntry, probe: HolderProbe) -> int:
+    """As for a single entry, the holders beyond the first eight are assumed to be reachable."""
+    count = entry.copies - sum(holder.node in probe.unreachable for holder in entry.holders)
+    if entry.kind == "file" and not entry.size:  # Its record is all that a reader needs.
+        return max(count, 1)
+    return count
+
+
+def _is_held_by(entry: ClusterEntry, node: str) -> bool:
+    return any(holder.node == node for holder in entry.holders)
+
+
+def _describe(
+    folder: Folder, copies: dict[ClusterEntry, int], *, cached: list[ClusterEntry]
+) -> StatResult:
+    newest = max(copies, key=lambda entry: entry.last_change)
+    return StatResult(
+        name=folder.task.cid,
+        tag=folder.task.tag,
+        entry_id="",
+        size=folder.size,
+        digest="",
+        piece_size=0,
+        pieces=0,
+        kind="folder",
+        publisher=newest.publisher.node,
+        owner=None,
+        replicas=(),
+        holders=(),
+        local=LocalCopy(present=bool(cached), complete=len(cached) == len(copies), pinned=False),
+        expires_at=None,
+        names={newest.publisher.node: newest.publisher.name},
+        created_at=newest.created_at,
+        files=len(copies),
+        fewest_copies=min(copies.values()),
+        unavailable=tuple(entry.name for entry, count in copies.items() if not count),
+    )
+
+
+def _make_unavailable_error(result: StatResult) -> FolderUnavailable:
+    command = format_command("stat", result.unavailable[0], tag=result.tag)
+    error = FolderUnavailable(
+        f"cannot read {len(result.unavailable)} of {format_count(result.files or 0, 'file')} in"
+        f" {result.name!r}: no copy of {format_truncated_list(result.unavailable)} is reachable",
+        f"run {command} to see which machines had it",
+    )
+    error.result = result
+    return error

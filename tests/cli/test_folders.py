@@ -1,0 +1,189 @@
+"""Tests for the commands on a folder of separate entries."""
+
+from __future__ import annotations
+
+import os
+import stat
+from pathlib import Path
+
+import pytest
+import trio
+
+from gossipcache import AsyncCache, Cache, Progress
+from gossipcache.client.transport.api import ControlClient
+from gossipcache.errors import Conflict, EntryNotFound, TimedOut, UsageError
+from gossipcache.model.results import ClusterTasks, NamedNode
+from tests.cli.conftest import RunCli
+from tests.embedded import EmbeddedDaemon
+
+pytestmark = pytest.mark.slow
+
+FILES = {"a": b"a", "empty": b"", "inner/b": b"b", "inner/large": os.urandom(2**20 + 1)}
+
+
+@pytest.fixture(autouse=True)
+def cache(daemon: EmbeddedDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cache:
+    monkeypatch.chdir(tmp_path)
+    for path, content in FILES.items():
+        daemon.cache.import_bytes(content, f"run/3/{path}")
+    daemon.cache.import_bytes(b"other", "run/30/a")
+    daemon.cache.import_bytes(b"tagged", "run/3/tagged", "v1")
+    return daemon.cache
+
+
+def read_tree(root: str | Path) -> dict[str, bytes]:
+    files = (path for path in Path(root).rglob("*") if path.is_file())
+    return {str(path.relative_to(root)): path.read_bytes() for path in files}
+
+
+def import_directory(cache: Cache, name: str) -> None:
+    Path("source").mkdir()
+    Path("source/x.json").write_text("x")
+    Path("source/y.bin").write_text("y")
+    cache.import_file("source", name)
+
+
+def test_stat_sums_up_the_entries_of_the_tag(run: RunCli, cache: Cache) -> None:
+    found = run("--json", "stat", "run/3/").json
+    assert (found["files"], found["size"]) == (4, sum(map(len, FILES.values())))
+    assert (found["kind"], found["fewest_copies"], found["unavailable"]) == ("folder", 1, [])
+    assert cache.stat("run/3/", "v1", local=True).files == 1
+    assert (cache.exists("run/3/"), cache.exists("run/4/")) == (True, False)
+    assert run("stat", "run/4/").code == run("stat", "run/3/", "-t", "v2").code == 3
+
+
+def test_commands_refuse_listing_that_may_be_incomplete(
+    run: RunCli, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    list_all = ControlClient.list_cluster_tasks
+
+    def list_some(client: ControlClient, prefix: str) -> ClusterTasks:
+        return ClusterTasks(list_all(client, prefix).entries[:1], (NamedNode("00", "gone"),))
+
+    monkeypatch.setattr(ControlClient, "list_cluster_tasks", list_some)
+    assert run("stat", "run/3/").code == run("export", "run/3/").code == TimedOut.exit_code
+    assert not Path("3").exists()
+
+
+def test_export_writes_folder_once(run: RunCli) -> None:
+    assert run("--json", "export", "run/3/", "--dry-run").json["added"] == 4
+    assert not Path("3").exists()
+    changes = run("--json", "export", "run/3/", "-v").json["changes"]
+    assert [change["path"] for change in changes] == list(FILES)
+    assert read_tree("3") == FILES
+    assert "is up to date" in run("export", "run/3/").out
+    assert run("export", "run/3/", "new/", "-t", "v1", "--sync", "--local").code == 0
+    assert read_tree("new") == {"3/tagged": b"tagged"}
+
+
+def test_export_adds_nothing_when_a_file_differs(run: RunCli, cache: Cache) -> None:
+    cache.export("run/3/", "out")
+    Path("out/a").write_text("A")
+    Path("out/inner/b").unlink()
+    Path("out/stale").touch()
+    assert run("export", "run/3/", "out").code == Conflict.exit_code
+    assert not Path("out/inner/b").exists()
+    preview = cache.export("run/3/", "out", dry_run=True)
+    result = cache.export("run/3/", "out", overwrite=True, verbose=True)
+    assert (result.added, result.updated, result.changes) == (1, 1, preview.changes)
+    assert "stale" in result.warnings[-1]
+    assert read_tree("out") == FILES | {"stale": b""}
+
+
+@pytest.mark.parametrize(
+    "path", ["../x", "/x", "y//x", "./x", "x\0", "x" * 256, "a/x", "x/", ".x.gossipcache-lock"]
+)
+def test_export_writes_nothing_when_a_name_has_no_path(cache: Cache, path: str) -> None:
+    cache.import_bytes(b"x", f"run/3/{path}")
+    with pytest.raises(Conflict):
+        cache.export("run/3/", "out")
+    assert os.listdir() == ["home"]
+    assert cache.export("run/3/", "out", include="inner").added == 2
+
+
+@pytest.mark.parametrize("path", ["inner", "a", "model"])
+def test_export_follows_no_symlink_in_the_output(cache: Cache, path: str) -> None:
+    import_directory(cache, "run/3/model")
+    Path("outside").mkdir()
+    Path("out").mkdir()
+    Path("out", path).symlink_to("../outside")
+    with pytest.raises(Conflict):
+        cache.export("run/3/", "out", overwrite=True)
+    assert (os.listdir("outside"), os.listdir("out")) == ([], [path])
+
+
+def test_export_replaces_symlink_to_a_file(cache: Cache) -> None:
+    Path("outside").write_text("mine")
+    Path("out").mkdir()
+    Path("out/a").symlink_to("../outside")
+    cache.export("run/3/", "out", overwrite=True)
+    assert (Path("outside").read_text(), read_tree("out")) == ("mine", FILES)
+
+
+def test_export_makes_directories_of_markers(cache: Cache) -> None:
+    for marker in ("run/3/", "run/3/inner/", "run/3/logs/"):
+        cache.import_bytes(b"", marker)
+    assert cache.stat("run/3/").files == 4
+    assert cache.export("run/3/", "out").added == 5
+    assert (read_tree("out"), os.listdir("out/logs")) == (FILES, [])
+
+
+@pytest.mark.parametrize(
+    ("patterns", "expected"),
+    [
+        ({}, {*FILES, "inner/model/x.json", "inner/model/y.bin"}),
+        ({"include": ["*.json", "a"]}, {"a", "inner/model/x.json"}),
+        ({"include": "b"}, {"inner/b"}),
+        ({"include": "inner/*/y.bin"}, {"inner/model/y.bin"}),
+        ({"exclude": ["inner/model/y.bin", "/x.json"]}, {*FILES, "inner/model/x.json"}),
+        ({"exclude": "model"}, set(FILES)),
+    ],
+)
+def test_export_selects_inside_imported_directory(
+    cache: Cache, patterns: dict, expected: set[str]
+) -> None:
+    import_directory(cache, "run/3/inner/model")
+    preview = cache.export("run/3/", "out", dry_run=True, **patterns)
+    cache.export("run/3/", "out", **patterns)
+    assert set(read_tree("out")) == {change.path for change in preview.changes} == expected
+
+
+def test_export_closes_file_that_has_become_private(cache: Cache) -> None:
+    Path("key").write_text("a")
+    Path("key").chmod(0o600)
+    cache.export("run/3/", "out")
+    cache.import_file("key", "run/3/a")
+    cache.export("run/3/", "out", overwrite=True)
+    cache.export("run/3/", "new")
+    assert {stat.S_IMODE(os.stat(path).st_mode) for path in ("out/a", "new/a")} == {0o600}
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [["--delete"], ["-"], ["--hosts", "all"], ["--version", "previous"],
+     ["--digest", "sha256:" + "0" * 64]],
+)  # fmt: skip
+def test_export_refuses_what_needs_a_snapshot(run: RunCli, arguments: list[str]) -> None:
+    result = run("export", "run/3/", *arguments)
+    assert (result.code, result.out, os.listdir()) == (UsageError.exit_code, "", ["home"])
+    assert "folder" in result.err
+
+
+def test_async_export_reports_progress_of_whole_folder(daemon: EmbeddedDaemon) -> None:
+    events: list[Progress] = []
+
+    async def export() -> None:
+        await AsyncCache(daemon.home.path).export("run/3/", "out", progress=events.append)
+
+    trio.run(export)
+    assert events[-1].done_bytes == events[-1].total_bytes == sum(map(len, FILES.values()))
+
+
+def test_hint_names_folder_when_slash_is_missing(run: RunCli, cache: Cache) -> None:
+    for command in ("stat", "export"):
+        result = run("--json", command, "run/3")
+        assert result.code == EntryNotFound.exit_code
+        assert " run/3/ " in result.error["hint"]
+    with pytest.raises(EntryNotFound) as caught:
+        cache.export("ru", "out")
+    assert "folder" not in caught.value.hint

@@ -1,0 +1,44 @@
+"""Tests of a folder whose files are on several real nodes."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from gossipcache.errors import FolderUnavailable
+from gossipcache.testing import cluster
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize("nodes", [2, 3])
+def test_stat_names_lost_files_right_after_their_holder_is_killed(nodes: int) -> None:
+    with cluster(nodes) as (reader, victim, *_):
+        for name in ("run/1/a", "run/1/b"):
+            victim.import_bytes(name.encode(), name, copies=nodes)
+        reader.import_bytes(b"a", "run/2/a")
+        victim.import_bytes(b"b", "run/2/b")
+        victim.import_bytes(b"", "run/2/done")
+        assert (reader.stat("run/1/").fewest_copies, reader.stat("run/2/").files) == (nodes, 3)
+
+        victim.kill()
+
+        with pytest.raises(FolderUnavailable) as caught:
+            reader.stat("run/2/")
+        assert caught.value.result.unavailable == ("run/2/b",)
+        assert reader.stat("run/1/").fewest_copies == nodes - 1
+
+
+def test_second_export_downloads_nothing_when_files_were_evicted(tmp_path: Path) -> None:
+    (tmp_path / "source").mkdir()
+    for number in range(300):
+        (tmp_path / f"source/{number}").write_bytes(os.urandom(1000))
+    with cluster(2) as (source, reader):
+        source.import_files((path, f"data/{path.name}") for path in (tmp_path / "source").iterdir())
+        first = reader.export("data/", tmp_path / "out")
+        assert reader.gc(all=True).removed
+        second = reader.export("data/", tmp_path / "out")
+    assert (first.added, first.network_bytes) == (300, 300_000)
+    assert (second.added, second.updated, second.network_bytes) == (0, 0, 0)
