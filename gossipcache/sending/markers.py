@@ -14,7 +14,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from pathlib import Path
+from pathlib import Path, PurePath
 
 from gossipcache.errors import Conflict
 from gossipcache.files.reserved_names import staging_dir_name
@@ -74,6 +74,11 @@ class MarkerSearch:
         """Raise `Conflict` if `path`, which has no symlinks, lies in any DIR/NAME."""
         if any(map(self._is_output, (path, *path.parents))):
             raise _make_overlap_error(path)
+
+    def check_not_destination(self, directory: PurePath) -> None:
+        """Raise `Conflict` if a directory of the source is DIR, however the host spells it."""
+        if is_present(Path(directory, self._directory_marker)):
+            raise _make_overlap_error(Path(directory))
 
     def _is_output(self, directory: Path) -> bool:
         return bool(self._list_markers(directory) - {self._directory_marker})

@@ -218,6 +218,9 @@ class SourceTree:
                 continue
             for target in self._link_targets.get(name, ()):
                 search.check_outside_outputs(target)
+        for inner_path, (location, _) in self.scanned.directories.items():
+            if inner_path.partition(b"/")[0] not in own_names:
+                search.check_not_destination(location)
         return own_names
 
 

@@ -136,6 +136,17 @@ def test_send_refuses_output_that_overlaps_its_source(
 
 
 @pytest.mark.slow
+def test_send_refuses_output_inside_its_source_when_host_spells_it_otherwise(hosts, model):
+    (model / "sub/model").mkdir()
+    (model / "sub/model/file").touch()
+    (hosts.a / "mount").symlink_to(model / "sub")
+    before = describe(model)
+    with pytest.raises(Conflict):
+        send(model, "a:mount", rsh=hosts.rsh, delete=True)
+    assert describe(model) == before
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("checksum", [False, True])
 def test_sender_reads_unchanged_file_only_with_checksum(
     hosts: FakeHosts, model: Path, checksum: bool, monkeypatch: pytest.MonkeyPatch
