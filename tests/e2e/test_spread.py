@@ -133,6 +133,12 @@ def test_file_is_closed_to_whoever_cannot_search_its_directory(importer, pair, t
         assert (tmp_path / f"{mode}").stat().st_mode & 0o777 == mode
 
 
+def test_dataset_may_fill_the_importer_too(importer, pair, tmp_path):
+    make_dataset(tmp_path / "data", 10, 3 * MIB // 2)
+    importer.import_file(tmp_path / "data", spread=True)
+    assert list(map(count_kept_bytes, pair)) == [15 * MIB // 2] * 2
+
+
 def test_nothing_is_imported_when_the_cluster_has_no_room(importer, tmp_path):
     make_dataset(tmp_path / "data", 9, MIB)
     with pytest.raises(NoSpace):

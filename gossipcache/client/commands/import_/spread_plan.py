@@ -17,6 +17,8 @@ class SpreadPlan(NamedTuple):
 
     holders: dict[str, str]
     """The value of `ImportRequest.holders` for each name."""
+    local_names: set[str]
+    """The share of this machine."""
     transit_bytes: int
     """The room that this machine has, beyond its share, for the files that pass through it."""
 
@@ -36,15 +38,17 @@ def plan_spread(
     holders = {name: _list_holders(entries.get(name)) for name in sizes}
     total_bytes = sum(size * max(0, count - len(holders[name])) for name, size in sizes.items())
     placement = BoundedPlacement(machines, total_bytes)
-    assigned = {}
+    assigned, local_names = {}, set()
     for name in sorted(sizes, key=sizes.__getitem__, reverse=True):
         chosen = placement.assign(derive_task_id(name, tag), sizes[name], count, holders[name])
         if not chosen or len(chosen) < count:
             raise _make_no_room_error(name, total_bytes, machines)
         assigned[name] = ",".join(machine.id for machine in chosen)
+        if any(machine.is_local for machine in chosen):
+            local_names.add(name)
     local = [machine for machine in machines if machine.is_local]
     transit_bytes = sum(item.room_bytes - placement.added_bytes[item.id] for item in local)
-    return SpreadPlan(assigned, transit_bytes)
+    return SpreadPlan(assigned, local_names, transit_bytes)
 
 
 def _list_holders(entry: ClusterEntry | None) -> list[str]:

@@ -10,6 +10,7 @@ import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from operator import attrgetter
 
 from msgspec.structs import replace
@@ -212,9 +213,14 @@ class _SpreadRun:
             outcomes = import_files(self.client, requests, has_all_options=True)
             self._finished.append(list(zip(batch, outcomes, strict=True)))
 
+        batches = _group_files(files, batch_bytes)
+        if transit_bytes < largest_bytes:  # Our share would leave no room for the others to pass.
+            passing = [file for file in files if file.name not in plan.local_names]
+            staying = [file for file in files if file.name in plan.local_names]
+            batches = chain(_group_files(passing, batch_bytes), _group_files(staying, batch_bytes))
         try:
-            batches = self._record_between(_group_files(files, batch_bytes))
-            run_concurrently(self.client, import_batch, batches, limit=concurrency)
+            due = self._record_between(batches)
+            run_concurrently(self.client, import_batch, due, limit=concurrency)
         finally:
             self._record_finished()
         self._report_progress()
