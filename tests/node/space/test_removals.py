@@ -49,6 +49,8 @@ def test_only_known_callers_remove_tasks() -> None:
         "node.names.deleter:_delete_local_copy",
         "node.names.deleter:drop",
         "node.names.deleter:drop_local_copies",  # The user has deleted a mirrored name.
+        "node.names.handover:_drop_copies",  # Other machines have confirmed all wanted copies.
+        "node.names.handover:drop",
         "node.commands.mirrored:retain",  # It only ends an expiry.
         "node.space.manager:evict_older_versions",
         "node.space.evictor:evict_exported_versions",  # The user has passed --remove-first.
