@@ -38,6 +38,7 @@ from gossipcache.protocol.messages.transfer import (
     InlineContentRequest,
     InlineContentResponse,
     InlinePartRequest,
+    InlineRangesRequest,
 )
 from gossipcache.system.concurrency import for_each_concurrent, run_with_background
 from gossipcache.system.env import Env
@@ -100,9 +101,10 @@ class InlineFetcher:
     find_holders: HolderFinder
 
     def __post_init__(self) -> None:
-        self._part_client = InlinePartClient(self.transport, self.limits)
+        self.part_client = InlinePartClient(self.transport, self.limits)
         self.transport.register_handler(InlineContentRequest, self._handle_request)
         self.transport.register_handler(InlinePartRequest, self.part_server.handle_request)
+        self.transport.register_handler(InlineRangesRequest, self.part_server.handle_ranges)
 
     async def fetch_parts(self, source: PartSource, reference: Reference) -> InlineContent | None:
         """Fetch a blob that was offered in parts. Return None if it has to be downloaded."""
@@ -126,7 +128,7 @@ class InlineFetcher:
         self, source: PartSource, reference: Reference
     ) -> InlineContent | None:
         try:
-            data = await self._part_client.fetch(source, reference.blob_id, reference.size)
+            data = await self.part_client.fetch(source, reference.blob_id, reference.size)
         except GossipcacheError:
             return None
         entry = InlineContentEntry(reference.blob_id, data, ())
@@ -138,11 +140,11 @@ class InlineFetcher:
         is_slow = self.transport.round_trips.is_slow
         while True:
             await trio.sleep(SILENCE_POLL_INTERVAL_S)
-            if not self._part_client.is_silent(holder):
+            if not self.part_client.is_silent(holder):
                 continue
             holders = await self.find_holders(task_id)
             others = [node for node in holders if node != holder and not is_slow(node)]
-            if others and self._part_client.is_silent(holder):
+            if others and self.part_client.is_silent(holder):
                 nearby = [node for node in others if zone_of(node) == zone]
                 return self.env.rng.choice(nearby or others)
 

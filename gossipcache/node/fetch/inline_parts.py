@@ -10,6 +10,7 @@ A slow link is no reason for a download, whose many connections would starve eac
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
@@ -17,7 +18,14 @@ from typing import Literal, NamedTuple
 import trio
 from cachetools import LRUCache, TTLCache
 
-from gossipcache.errors import Busy, EntryNotFound, GossipcacheError, NodeUnreachable, TimedOut
+from gossipcache.errors import (
+    Busy,
+    EntryNotFound,
+    GossipcacheError,
+    NodeUnreachable,
+    ProtocolError,
+    TimedOut,
+)
 from gossipcache.model.ids import BlobId, NodeId
 from gossipcache.net.interface import Peer, RpcTransport
 from gossipcache.node.batcher import Batcher
@@ -26,6 +34,7 @@ from gossipcache.protocol.messages.transfer import (
     MAX_INLINE_CONTENT_BYTES,
     InlinePartRequest,
     InlinePartResponse,
+    InlineRangesRequest,
 )
 from gossipcache.system.concurrency import Notifier, map_concurrent
 from gossipcache.system.env import Env
@@ -90,8 +99,7 @@ class InlinePartClient:
         async def fetch_part(offset: int) -> bytes:
             nonlocal has_started
             async with window:
-                if self._windows.get(holder) is not window:
-                    raise NodeUnreachable("an earlier request for a part has failed")
+                self._check_window(holder, window)
                 # A transfer that has started goes on, or its first parts would be sent twice.
                 if not has_started and self._has_faster_holder(source):
                     raise Busy("another holder may be faster")
@@ -111,12 +119,30 @@ class InlinePartClient:
             self._window_drained.notify_all()
         return b"".join(parts)
 
+    async def fetch_ranges(
+        self, holder: NodeId, blob_id: BlobId, ranges: Sequence[tuple[int, int]]
+    ) -> bytes:
+        """Return the unverified content of ranges that fit in one part."""
+        window = self._windows.setdefault(holder, trio.CapacityLimiter(MIN_WINDOW_PARTS))
+        async with window:
+            self._check_window(holder, window)
+            await self.limits.throttle(self.limits.download, sum(size for _, size in ranges))
+            request = InlineRangesRequest(blob_id=blob_id, ranges=tuple(ranges))
+            return await self._send_request(holder, request, window)
+
+    def _check_window(self, holder: NodeId, window: trio.CapacityLimiter) -> None:
+        if self._windows.get(holder) is not window:
+            raise NodeUnreachable("an earlier request for a part has failed")
+
     def _has_faster_holder(self, source: PartSource) -> bool:
         is_slow = self.transport.round_trips.is_slow
         return is_slow(source.holder) and not all(map(is_slow, source.others))
 
     async def _send_request(
-        self, holder: NodeId, request: InlinePartRequest, window: trio.CapacityLimiter
+        self,
+        holder: NodeId,
+        request: InlinePartRequest | InlineRangesRequest,
+        window: trio.CapacityLimiter,
     ) -> bytes:
         sent_at = trio.current_time()
         self._sent_at.setdefault(holder, []).append(sent_at)
@@ -179,6 +205,15 @@ class InlinePartServer:
             if offer.state == "withdrawn":
                 raise Busy("other nodes want the content too")
             offer.state = "accepted"
+        return await self._respond(peer, data)
+
+    async def handle_ranges(self, peer: Peer, request: InlineRangesRequest) -> InlinePartResponse:
+        if sum(size for _, size in request.ranges) > MAX_INLINE_CONTENT_BYTES:
+            raise ProtocolError("the ranges do not fit in one response")
+        data = await self.batcher.submit("read ranges", self._read_all_ranges, request)
+        return await self._respond(peer, data)
+
+    async def _respond(self, peer: Peer, data: bytes) -> InlinePartResponse:
         if not data:
             raise EntryNotFound("the content cannot be read on this node")
         async with self.limits.upload_slot(peer.node_id):
@@ -186,6 +221,24 @@ class InlinePartServer:
         self.metrics.inline_sent_bytes.inc(len(data))
         self.metrics.sent.add(len(data))
         return InlinePartResponse(data=data)
+
+    async def _read_all_ranges(self, requests: list[InlineRangesRequest]) -> list[bytes]:
+        return await self.env.workers.run(lambda: list(map(self._read_ranges, requests)))
+
+    def _read_ranges(self, request: InlineRangesRequest) -> bytes:
+        """Read ranges, or nothing, like `_read_part`."""
+        reader, blob_id = self.reader, request.blob_id
+        if not reader.catalog.is_referenced(blob_id):
+            return b""
+        try:
+            with reader.catalog.protect(blob_id), closing(reader.open_complete(blob_id)) as file:
+                blob_bytes = reader.catalog.get_blob(blob_id).size
+                if any(offset + size > blob_bytes for offset, size in request.ranges):
+                    return b""
+                return b"".join(file.read_at(offset, size) for offset, size in request.ranges)
+        except (GossipcacheError, OSError):
+            self.metrics.piece_read_errors.inc()
+            return b""
 
     async def _read_parts(self, requests: list[InlinePartRequest]) -> list[bytes]:
         return await self.env.workers.run(lambda: list(map(self._read_part, requests)))

@@ -25,6 +25,8 @@ Small tasks are fetched in batches over the control connection instead:
                               <-       InlineContentResponse
     InlinePartRequest         ->       (for a blob that was offered in parts)
                               <-       InlinePartResponse
+    InlineRangesRequest       ->       (for small files of a directory)
+                              <-       InlinePartResponse
 """
 
 from __future__ import annotations
@@ -230,8 +232,20 @@ class InlinePartRequest(Message, frozen=True, kw_only=True, tag="get_part"):
     offset: Annotated[int, Meta(ge=0, lt=MAX_INLINE_BLOB_BYTES)]
 
 
+class InlineRangesRequest(Message, frozen=True, kw_only=True, tag="get_ranges"):
+    """A request for ranges of a complete blob, of at most 64 KiB in total.
+
+    The sender verifies each file of a directory against its digest in the listing. If the request
+    fails, it downloads the pieces instead.
+    """
+
+    blob_id: BlobIdBytes
+    ranges: Batch[tuple[Count, Count]]
+    """The offset and the size of each."""
+
+
 class InlinePartResponse(Message, frozen=True, kw_only=True, tag="part"):
-    """The part, which is shorter at the end of the blob. The receiver verifies the whole blob."""
+    """The part, which is shorter at the end of the blob, or else the ranges in a row."""
 
     data: InlineData
 
