@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import time
 from collections.abc import Iterator
@@ -127,6 +128,10 @@ def test_get_keeps_only_copy_of_build_result_when_store_is_full(gateways: Gatewa
     one, two = gateways
     result = os.urandom(10 * MIB)
     assert two("PUT", "/cache/build-cache/result", result).status == 201
-    assert one("PUT", "/cache/file", os.urandom(10 * MIB)).status == 201
-    assert two("GET", "/cache/file").status == 507
+    data = os.urandom(10 * MIB)
+    digest = f"sha256:{hashlib.sha256(data).hexdigest()}"
+    one.node.import_bytes(data, digest)
+    one.node.copy(digest, "file")
+    for path in ("/cache/file", f"/cache/{digest}", f"/v2/app/blobs/{digest}"):
+        assert two("GET", path).body == data
     assert two("GET", "/cache/build-cache/result").body == result

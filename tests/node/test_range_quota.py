@@ -7,7 +7,6 @@ import hashlib
 import pytest
 import trio
 
-from gossipcache.errors import NoSpace
 from gossipcache.node.commands import read_blob
 from sim.cluster.invariants.final_checks import list_orphan_files
 from sim.network.fabric import LinkProfile
@@ -145,15 +144,16 @@ def test_reader_frees_what_it_has_read_and_can_seek_back_when_store_is_full(
 
 
 @pytest.mark.slow
-def test_whole_read_of_digest_name_is_refused_when_file_exceeds_quota() -> None:
+def test_whole_read_of_digest_name_is_verified_once_when_file_exceeds_quota() -> None:
     cid = f"sha256:{hashlib.sha256(CONTENT).hexdigest()}"
 
     async def test(world: SimCluster) -> None:
         await publish(world, quota_pieces=10, cid=cid)
-        with pytest.raises(NoSpace):
-            await read_pieces(world, 0, PIECES, cid)
-        assert not count_received_bytes(world)
-        await read_pieces(world, 1, 20, cid)
+        await read_pieces(world, 0, PIECES, cid)
+        assert count_received_bytes(world) == len(CONTENT)
+        async with world.node("n1").open_reader(query(cid, digest=cid)) as reader:
+            assert await reader.read(0, 1) == CONTENT[:1]
+        assert count_received_bytes(world) == len(CONTENT) + PIECE_BYTES
 
     run_in_cluster(test, nodes=2)
 

@@ -35,6 +35,7 @@ from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
 from gossipcache.node.commands.export import Exporter
 from gossipcache.node.commands.read import ReaderFactory, TaskReader
 from gossipcache.node.commands.stat import Inspector
+from gossipcache.node.fetch.member_fetch import is_small_member
 from gossipcache.node.names.indexes import select_blob
 from gossipcache.node.names.resolver import Resolver, get_inner_path, list_candidates
 from gossipcache.protocol.manifest import SignedManifest
@@ -46,6 +47,7 @@ from gossipcache.system.filesystem import Buffer
 SLICE_NAMES = 256
 MAX_GROUP_BYTES = 8 * 2**20
 """How much of a cached directory is read in one thread switch, and held in memory."""
+MIN_GROUPS_PER_QUOTA = 16
 MAX_CONCURRENT_READS = 8
 MIN_TIMEOUT_S = 0.001
 _WHOLE_FILE = (slice(None),)
@@ -151,7 +153,7 @@ class _Batch:
         # The last step needs some time too, because it can say whom a read is waiting for.
         with suppress(GossipcacheError), trio.move_on_after(self._remaining_s / 2):
             fetches = [FetchRequest(self.queries[position]) for position in positions]
-            found = await self.services.exporter.export_inline(fetches)
+            found = await self.services.exporter.export_inline(fetches, may_bypass=True)
         await self._send_files((positions[index], data) for index, (data, _) in found.items())
 
     async def _group_by_directory(self) -> dict[TaskId, list[int]]:
@@ -211,25 +213,45 @@ class _Batch:
     async def _read_members(
         self, reader: TaskReader, files: Sequence[tuple[int, TaskByteRange]]
     ) -> None:
-        if reader.is_cached:
-            await self._read_cached_members(reader, files)
+        blob = reader.blob
+        await self._read_cached_members(reader, [item for item in files if blob.has_range(item[1])])
         whole = [(position, file) for position, file in files if position not in self.ranges]
         remaining = [(position, file) for position, file in whole if position in self._pending]
-        for _, file in remaining:  # The pieces arrive while we read the first ones.
-            reader.blob.want_range(file, file)
-        for position, file in remaining:
-            await self._stream(position, reader.iter_file(file), file.size)
+        # A reader that has begun to bypass the store cannot go back to it.
+        remaining.sort(key=lambda item: not blob.has_range(item[1]))
+        # Scattered files can have more pieces than would ever fit, so we ask for some at a time.
+        group_bytes = self.services.readers.store.quota.limit_bytes // MIN_GROUPS_PER_QUOTA
+        count = max(1, group_bytes // reader.signed.manifest.piece_size)
+        for start in range(0, len(remaining), count):
+            group = remaining[start : start + count]
+            # The pieces arrive while we read the first ones.
+            if not await blob.try_want_files([file for _, file in group]):
+                await self._fetch_small_members(reader, remaining[start:])
+                await self._stream_members(reader, remaining[start:])
+                return
+            await self._stream_members(reader, group)
+
+    async def _stream_members(
+        self, reader: TaskReader, files: Sequence[tuple[int, TaskByteRange]]
+    ) -> None:
+        for position, file in files:
+            if position in self._pending:
+                await self._stream(position, reader.iter_file(file), file.size)
+
+    async def _fetch_small_members(
+        self, reader: TaskReader, files: Sequence[tuple[int, TaskByteRange]]
+    ) -> None:
+        small = [item for item in files if is_small_member(item[1], reader.signed.manifest)]
+        for group in _group_by_size(small):
+            contents = await reader.blob.fetch_members(list(group.values()))
+            if contents is not None:
+                await self._send_files(zip(group, contents, strict=True))
 
     async def _read_cached_members(
         self, reader: TaskReader, files: Sequence[tuple[int, TaskByteRange]]
     ) -> None:
-        groups: defaultdict[int, dict[int, TaskByteRange]] = defaultdict(dict)
-        total_bytes = 0
-        for position, file in files:
-            if file.size <= MAX_BATCHED_FILE_BYTES:
-                total_bytes += file.size
-                groups[total_bytes // MAX_GROUP_BYTES][position] = file
-        for group in groups.values():
+        small = [item for item in files if item[1].size <= MAX_BATCHED_FILE_BYTES]
+        for group in _group_by_size(small):
             contents = await reader.blob.read_members(list(group.values()))
             pairs = zip(group, contents, strict=True)
             await self._send_files((position, data) for position, data in pairs if data is not None)
@@ -267,3 +289,13 @@ class _Batch:
             async for chunk in chunks:
                 size -= len(chunk)
                 await self._send([Chunk(position, chunk, is_last_range and not size, index)])
+
+
+def _group_by_size(files: Iterable[tuple[int, TaskByteRange]]) -> list[dict[int, TaskByteRange]]:
+    """Return groups of about `MAX_GROUP_BYTES`, each with its files by position."""
+    groups: defaultdict[int, dict[int, TaskByteRange]] = defaultdict(dict)
+    total_bytes = 0
+    for position, file in files:
+        total_bytes += file.size
+        groups[total_bytes // MAX_GROUP_BYTES][position] = file
+    return list(groups.values())

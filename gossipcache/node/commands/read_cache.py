@@ -10,9 +10,11 @@ from gossipcache.transfer.merkle import DigestTree
 
 MAX_BUFFER_BYTES = 16 * 2**20
 """Large, because each buffer costs two thread switches, during which we hold the GIL."""
+MAX_CACHED_DIGESTS = 4096
 MAX_TREES = 64
 MAX_TREE_BYTES = 16 * 2**20
 MAX_CACHED_LEAF_BYTES = 32 * 2**20
+MAX_CACHED_MEMBER_BYTES = 16 * 2**20
 
 
 def _weigh_tree(tree: DigestTree) -> int:
@@ -34,6 +36,10 @@ class ReadCache:
         self.trees = LRUCache[BlobId, DigestTree](MAX_TREE_BYTES, _weigh_tree)
         self.leaves = LRUCache[tuple[BlobId, int], bytes](MAX_CACHED_LEAF_BYTES, _weigh_leaf)
         """The verified content of leaves."""
+        self.members = LRUCache[tuple[BlobId, int], bytes](MAX_CACHED_MEMBER_BYTES, _weigh_leaf)
+        """Files of directories that bypass the store and were read in part, by their offset."""
+        self.digests = LRUCache[tuple[BlobId, str], bool](MAX_CACHED_DIGESTS)
+        """The digests that blobs were found to have while they bypassed the store."""
 
     def reserve_buffer(self, reader: object, wanted_bytes: int, cpu_count: int) -> int:
         """Return how much `reader` may buffer from now on, which may be 0.

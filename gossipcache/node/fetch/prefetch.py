@@ -23,6 +23,7 @@ from gossipcache.node.fetch.inline_fetch import (
 )
 from gossipcache.node.fetch.inline_parts import PartSource
 from gossipcache.node.progress import ProgressTracker
+from gossipcache.node.space.bypass_policy import Miss
 from gossipcache.node.space.manager import Priority, SpaceManager
 from gossipcache.system.concurrency import run_with_background
 from gossipcache.transfer.store.catalog import Catalog
@@ -111,15 +112,26 @@ class Prefetcher:
             tracker.done_bytes = reference.size
 
     async def _store(self, selections: list[Selection]) -> list[Selection]:
-        references, blobs = [], []
-        for item in selections:
-            if item.reference is not None and item.inline is not None:
-                references.append(item.reference)
-                blobs.append(item.inline.blob)
-        if references:
+        fetched = [
+            (item.reference, item.inline) for item in selections if item.reference and item.inline
+        ]
+        policy = self.space.bypass_policy
+        misses = [Miss(reference, reference.size, reference.size) for reference, _ in fetched]
+        bypassing = await policy.choose_bypassing(misses)
+        stored = [item for item in fetched if item[0].blob_id not in bypassing]
+        await self.store_inline(stored)
+        for reference, _ in stored:
+            if not self.catalog.has_complete_blob(reference.blob_id):
+                policy.history.add(reference.blob_id)
+        return selections
+
+    async def store_inline(self, fetched: Sequence[tuple[Reference, InlineContent]]) -> None:
+        """Store content as far as eviction makes room, whatever the `BypassPolicy` would say."""
+        if fetched:
+            references = [reference for reference, _ in fetched]
+            blobs = [inline.blob for _, inline in fetched]
             with suppress(NoSpace):
                 await self.fetcher.store_small_blobs(references, blobs, Priority.CACHE)
-        return selections
 
 
 async def _collect(search: InlineSearch, wanted: Sequence[Selection], wait_s: float) -> None:
