@@ -16,8 +16,10 @@ from gossipcache.cli.options import (
     task_argument,
 )
 from gossipcache.cli.output import format_task_name
+from gossipcache.client.commands.folders.listing import Folder
+from gossipcache.client.commands.name_lookup import look_up_name, retarget_copy
 from gossipcache.model.results import ImportResult
-from gossipcache.model.units import format_size
+from gossipcache.model.units import format_count, format_size
 from gossipcache.requests import CopyRequest, RollbackRequest, TaskQuery
 
 _copy_options = combine_decorators(
@@ -35,7 +37,7 @@ _copy_options = combine_decorators(
 )
 @_copy_options
 def cp_command(options: GlobalOptions, /, **arguments: Any) -> None:
-    """Give a file or directory another name.
+    """Give a file, directory or folder another name.
 
     No content is transferred, and both names share the same disk space. Replacing or deleting one
     name does not affect the other.
@@ -43,10 +45,12 @@ def cp_command(options: GlobalOptions, /, **arguments: Any) -> None:
     _copy(options, move=False, **arguments)
 
 
-@click.command("mv", epilog=format_examples("mv uploads/model models/model"))
+@click.command(
+    "mv", epilog=format_examples("mv uploads/model models/model", "mv run-7/tmp/ run-7/final/")
+)
 @_copy_options
 def mv_command(options: GlobalOptions, /, **arguments: Any) -> None:
-    """Rename a file or directory.
+    """Rename a file, directory or folder.
 
     No content is transferred. SRC is deleted, along with its previous version, once DST exists.
     """
@@ -70,10 +74,28 @@ def rollback_command(options: GlobalOptions, /, **fields: Any) -> None:
 
 def _copy(options: GlobalOptions, source: str, tag: str, **fields: Any) -> None:
     request = CopyRequest(TaskQuery(source, tag), **fields)
-    result = options.connect().send(request)
+    with look_up_name(options.connect, request.task) as found:
+        if isinstance(found, Folder):
+            _copy_folder(options, found, request)
+            return
+        request = retarget_copy(request, found)
+        result = options.connect().send(request)
+    _print_result(options, result, _format_copy(request, result))
+
+
+def _copy_folder(options: GlobalOptions, folder: Folder, request: CopyRequest) -> None:
+    from gossipcache.client.commands.folders.copy import copy_folder
+
+    result = copy_folder(options.connect(), folder, request, options.open_checkouts())
+    summary = _format_copy(request, result)
+    if result.already_present and not request.move:
+        summary = f"{format_task_name(result)} is up to date"
+    _print_result(options, result, f"{summary}, {format_count(len(folder.files), 'file')}")
+
+
+def _format_copy(request: CopyRequest, result: ImportResult) -> str:
     verb = "moved" if request.move else "copied"
-    name = format_task_name(request.task)
-    _print_result(options, result, f"{verb} {name} to {format_task_name(result)}")
+    return f"{verb} {format_task_name(request.task)} to {format_task_name(result)}"
 
 
 def _print_result(options: GlobalOptions, result: ImportResult, summary: str) -> None:

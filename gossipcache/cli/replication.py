@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 import click
+from msgspec.structs import replace
 
-from gossipcache.cli.follow import warn_if_task_missing
+from gossipcache.cli.follow import stat_or_warn
 from gossipcache.cli.options import (
     GlobalOptions,
     format_examples,
@@ -16,6 +17,9 @@ from gossipcache.cli.options import (
     task_argument,
 )
 from gossipcache.cli.output import format_table, format_task_name, format_transfer_size
+from gossipcache.client.commands.folders.listing import Folder
+from gossipcache.client.commands.folders.push import push_folder
+from gossipcache.client.commands.name_lookup import check_has_versions, look_up_name
 from gossipcache.errors import PartialFailure, UsageError
 from gossipcache.model.results import PinnedEntry, PushedCopy
 from gossipcache.model.units import format_count
@@ -29,7 +33,7 @@ from gossipcache.requests import PinRequest, PinsRequest, PushRequest, TaskQuery
 @request_options(PushRequest)
 @global_options
 def push_command(options: GlobalOptions, /, **fields: Any) -> None:
-    """Copy a file to other nodes ahead of time.
+    """Copy a file or folder to other nodes ahead of time.
 
     Prints the outcome for each node. The exit code is 7 if any of them did not get a copy.
 
@@ -39,8 +43,14 @@ def push_command(options: GlobalOptions, /, **fields: Any) -> None:
     request = PushRequest(**fields)
     if not request.to:
         raise UsageError("missing option '--to'", "add '--to all', or name a node or zone")
-    with options.create_progress_bar("copying") as bar:
-        result = options.connect().send(request, bar)
+    with (
+        look_up_name(options.connect, request.task) as found,
+        options.create_progress_bar("copying") as bar,
+    ):
+        if isinstance(found, Folder):
+            result = push_folder(options.connect(), found, request, bar)
+        else:
+            result = options.connect().send(replace(request, task=found), bar)
     for warning in result.warnings:
         options.warn(warning)
     options.print_result(result, map(_format_copy_state, result.copies))
@@ -79,12 +89,13 @@ def pin_command(
         return
     if task is None:
         raise click.UsageError("missing argument 'NAME'")
+    check_has_versions(options.connect, task, "pin")
     client = options.connect()
     with options.create_progress_bar("pin") as bar:
         result = client.send(PinRequest(task, no_wait), bar)
     options.print_result(result, [f"pinned {format_task_name(result)}"], pinned=True)
     if not result.digest and result.state != "complete":
-        warn_if_task_missing(options, client, task)
+        stat_or_warn(options, client, task)
 
 
 @click.command("unpin", epilog=format_examples("unpin model -t latest"))

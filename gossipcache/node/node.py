@@ -41,6 +41,7 @@ from gossipcache.node.warnings import collect_warnings
 from gossipcache.node.wiring import NodeServices, SecurityFactory
 from gossipcache.protocol.signing import Identity
 from gossipcache.requests import (
+    BatchPushRequest,
     CopyRequest,
     DeleteRequest,
     FetchRequest,
@@ -243,6 +244,16 @@ class Node:
         with time_command(self.metrics, "move" if request.move else "copy"):
             return await self.services.copier.copy(request)
 
+    async def copy_many(
+        self, requests: Sequence[CopyRequest], on_outcome: Callable[[int, BatchItemResult], None]
+    ) -> None:
+        """Run a batch of copies, calling `on_outcome(index, result)` for each one."""
+        started_at = trio.current_time()
+        for index, outcome in enumerate(await self.services.copier.copy_many(requests)):
+            command = "move" if requests[index].move else "copy"
+            record_command_metrics(self.metrics, command, started_at, outcome)
+            on_outcome(index, self.name_offline_machines(outcome))
+
     async def delete(self, request: DeleteRequest, *, or_mirrored: bool = False) -> DeleteResult:
         """Delete a task, or only this node's copy and the pin that would download it again.
 
@@ -288,7 +299,7 @@ class Node:
         return found
 
     async def push(
-        self, request: PushRequest, *, progress: ProgressCallback | None = None
+        self, request: PushRequest | BatchPushRequest, *, progress: ProgressCallback | None = None
     ) -> PushResult:
         """Copy a task to the nodes that the request selects."""
         with time_command(self.metrics, "push"), collect_warnings() as warnings:

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import os
+import shlex
 import stat
 from pathlib import Path
+from typing import Any
 
 import pytest
 import trio
 
 from gossipcache import AsyncCache, Cache, Progress
 from gossipcache.client.transport.api import ControlClient
-from gossipcache.errors import Conflict, EntryNotFound, TimedOut, UsageError
+from gossipcache.errors import Conflict, EntryNotFound, PartialFailure, TimedOut, UsageError
 from gossipcache.model.results import ClusterTasks, NamedNode
 from tests.cli.conftest import RunCli
 from tests.embedded import EmbeddedDaemon
@@ -187,3 +189,117 @@ def test_hint_names_folder_when_slash_is_missing(run: RunCli, cache: Cache) -> N
     with pytest.raises(EntryNotFound) as caught:
         cache.export("ru", "out")
     assert "folder" not in caught.value.hint
+
+
+def list_names(cache: Cache, prefix: str) -> list[str]:
+    return [entry.name.removeprefix(prefix) for entry in cache.list(prefix) if not entry.tag]
+
+
+def test_copy_gives_each_entry_of_the_tag_a_new_name(run: RunCli, cache: Cache) -> None:
+    import_directory(cache, "run/3/model")
+    assert run("cp", "run/3/", "best").code == 0
+    assert "is up to date" in run("cp", "run/3/", "best/").out
+    assert len(cache.list("best/")) == 5
+    assert read_tree(cache.get("best/")) == read_tree(cache.get("run/3/"))
+    assert cache.copy("run/3/", "run/3/", "v1", to_tag="v2").size == len(b"tagged")
+    assert cache.copy("best/model/", "model/").name == "model"
+
+
+@pytest.mark.parametrize("name", ["best/inner/b", "best/inner", "best/a/x", "best"])
+def test_move_changes_nothing_when_a_name_is_taken(cache: Cache, name: str) -> None:
+    cache.import_bytes(b"taken", name)
+    before = cache.list()
+    with pytest.raises(Conflict):
+        cache.move("run/3/", "best/")
+    assert [entry.version for entry in cache.list()] == [entry.version for entry in before]
+
+
+@pytest.mark.parametrize("destination", ["run/3", "run/3/old/", "run/"])
+def test_move_refuses_folder_into_itself(cache: Cache, destination: str) -> None:
+    cache.import_bytes(b"nested", "run/3/3/a")
+    with pytest.raises(UsageError):
+        cache.move("run/3/", destination, replace=True)
+    assert cache.read("run/3/a") == b"a"
+
+
+def test_move_deletes_nothing_until_every_entry_is_copied(
+    cache: Cache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cache.import_bytes(b"ttl", "run/3/ttl", ttl_s=1000)
+    run_batch = ControlClient.run_batch
+
+    def take_name_first(client: ControlClient, *arguments: Any) -> Any:
+        cache.import_bytes(b"rival", "best/a")
+        return run_batch(client, *arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(ControlClient, "run_batch", take_name_first)
+        with pytest.raises(PartialFailure) as caught:
+            cache.move("run/3/", "best/")
+    assert list(caught.value.failures) == ["run/3/a"]
+    assert list_names(cache, "run/3/") == [*FILES, "ttl"]
+
+    cache.move("run/3/", "best/", replace=True)
+
+    assert (list_names(cache, "run/3/"), cache.exists("run/3/tagged", "v1")) == ([], True)
+    assert read_tree(cache.get("best/")) == FILES | {"ttl": b"ttl"}
+    assert cache.stat("best/ttl").expires_at is not None
+
+
+def test_get_returns_same_read_only_directory_until_a_file_changes(cache: Cache) -> None:
+    first = cache.get("run/3/")
+    (first / "a").unlink()
+    assert (cache.get("run/3/"), read_tree(first)) == (first, FILES)
+    assert not any((first / path).stat().st_mode & 0o222 for path in FILES)
+    cache.import_bytes(b"new", "run/3/a", replace=True)
+    assert read_tree(cache.get("run/3/")) == FILES | {"a": b"new"}
+    assert read_tree(first) == FILES
+    for name in ("run/3/x", "run/3/y"):
+        cache.import_bytes(b"", name)
+        cache.get("run/3/")
+    assert len(os.listdir(first.parent.parent)) == 2
+
+
+def test_get_lists_again_when_a_file_is_replaced_meanwhile(
+    cache: Cache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run_batch = ControlClient.run_batch
+
+    def replace_first(client: ControlClient, *arguments: Any) -> Any:
+        cache.import_bytes(b"new", "run/3/a", replace=True)
+        return run_batch(client, *arguments)
+
+    monkeypatch.setattr(ControlClient, "run_batch", replace_first)
+    path = cache.get("run/3/")
+    assert (read_tree(path), cache.get("run/3/")) == (FILES | {"a": b"new"}, path)
+
+
+def test_checkout_of_folder_lasts_as_long_as_its_files(cache: Cache) -> None:
+    path = cache.get("run/3/")
+    assert cache.usage().by_reason["checkout"] > 0
+    assert cache.gc(all=True).removed_outputs == 0
+    cache.delete("run/3/a")
+    assert (cache.gc().removed_outputs, path.exists()) == (1, False)
+    path = cache.get("run/3/")
+    cache.delete_prefix("run/3/")
+    assert not path.exists()
+
+
+@pytest.mark.parametrize("name", ["run/3/", "run/4/", "model/", "model/x.json"])
+def test_refused_pin_leaves_no_pin(run: RunCli, cache: Cache, name: str) -> None:
+    import_directory(cache, "model")
+    for result in (run("pin", name), run("pin", name, "--no-wait"), run("follow", name, "out")):
+        assert (result.code, result.out) == (UsageError.exit_code, "")
+    with pytest.raises(UsageError):
+        cache.pin(name)
+    assert cache.pins() == ()
+
+
+def test_hint_of_refused_pin_works(run: RunCli) -> None:
+    hint = run("--json", "pin", "run/3/").error["hint"]
+    assert run(*shlex.split(hint.split("'")[1])[3:]).code == 0
+
+
+def test_watch_refuses_folder(cache: Cache) -> None:
+    with pytest.raises(UsageError):
+        next(cache.watch("run/3/"))

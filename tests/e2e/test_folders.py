@@ -42,3 +42,18 @@ def test_second_export_downloads_nothing_when_files_were_evicted(tmp_path: Path)
         second = reader.export("data/", tmp_path / "out")
     assert (first.added, first.network_bytes) == (300, 300_000)
     assert (second.added, second.updated, second.network_bytes) == (0, 0, 0)
+
+
+def test_pushed_and_moved_folder_outlives_its_publisher(tmp_path: Path) -> None:
+    files = {str(number): os.urandom(100) for number in range(260)} | {"big": os.urandom(2**21)}
+    for name, content in files.items():
+        (tmp_path / name).write_bytes(content)
+    with cluster(2) as (first, second):
+        first.import_files((tmp_path / name, f"tmp/{name}") for name in files)
+        assert [copy.state for copy in first.push("tmp/").copies] == ["complete", "complete"]
+        assert second.stat("tmp/", local=True).files == len(files)
+        second.move("tmp/", "final/")
+        assert first.list("tmp/") == ()
+        assert first.stat("final/").fewest_copies == 2
+        second.kill()
+        assert {path.name: path.read_bytes() for path in first.get("final/").iterdir()} == files

@@ -6,6 +6,7 @@ TASK_ID/DIGEST-SIZE/.lock      held while it is written or removed; its mtime is
 TASK_ID/DIGEST-SIZE/.mtime     the original modification times of its hard links and large files
 TASK_ID/DIGEST-SIZE/.stamps    the state of its entries; see `repair`
 TASK_ID/DIGEST-SIZE/.orphaned  its mtime is when we noticed that the store lacks the content
+TASK_ID/DIGEST-SIZE/.members   for a folder, the task id and the digest of each of its files
 ```
 
 `Cache.get` documents when a checkout expires. Clients remove their own checkouts, because a
@@ -24,6 +25,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+import msgspec
+
 from gossipcache.client.checkouts.repair import repair_checkout, verify_checkout
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.client.transport.caller_errors import convert_os_error
@@ -31,8 +34,8 @@ from gossipcache.client.transport.deadline import Deadline
 from gossipcache.errors import Conflict, GossipcacheError, NoSpace
 from gossipcache.home.file_lock import FileLock
 from gossipcache.model.ids import derive_task_id, is_hex_digest
-from gossipcache.model.results import StoreLookup
-from gossipcache.requests import MAX_BATCH_ENTRIES, LookupRequest, TaskQuery
+from gossipcache.model.results import ClusterEntry, StoreLookup
+from gossipcache.requests import MAX_BATCH_ENTRIES, HexDigest, LookupRequest, TaskQuery
 
 ORPHAN_TTL_S = 3600.0
 MAX_VERSIONS_PER_TASK = 2
@@ -55,6 +58,16 @@ class Checkout:
     size_bytes: int
     last_get_ns: int
     is_complete: bool
+    members: tuple[tuple[str, str], ...] = ()
+    """For a folder, the task id and the digest prefix of each file."""
+
+    @property
+    def versions(self) -> tuple[tuple[str, str], ...]:
+        """The task id and the digest prefix of everything in the store that this is a copy of."""
+        return self.members or ((self.task_id, self.digest_prefix),)
+
+    def has_any(self, task_ids: Container[str]) -> bool:
+        return any(task_id in task_ids for task_id, _ in self.versions)
 
 
 class CheckoutCache:
@@ -71,12 +84,15 @@ class CheckoutCache:
         look_up: LookUpTasks,
         back_off: Callable[[str], None],
         before_use: Callable[[Path], None] = lambda _path: None,
+        members: Sequence[ClusterEntry] = (),
     ) -> Path:
         """Return the checkout with `task.digest`, and prune expired ones.
 
         If the checkout is missing or damaged, `write(path)` must durably write a copy to a new
         path. `before_use` then gets the intact checkout. Other processes and threads wait for both;
         see `ControlClient.back_off`. Raises `Conflict`, and the errors of these functions.
+
+        The checkout of a folder expires as if it were that of each of its `members`.
         """
         assert task.digest is not None
         task_id = derive_task_id(task.cid, task.tag).hex()
@@ -87,6 +103,7 @@ class CheckoutCache:
                 with suppress(OSError):  # A repair cures some causes, and reports the others.
                     is_new = not verify_checkout(path)
                 if is_new:
+                    _save_members(directory, members)
                     repair_checkout(path, write)
                     # This records the directories, so that the next call need not examine them.
                     if not verify_checkout(path):
@@ -146,7 +163,15 @@ class CheckoutCache:
                 last_get_ns = (directory / ".lock").stat().st_mtime_ns
             is_complete = _has_content(directory)
             checkouts.append(
-                Checkout(directory, task_id, match[1], int(match[2]), last_get_ns, is_complete)
+                Checkout(
+                    directory=directory,
+                    task_id=task_id,
+                    digest_prefix=match[1],
+                    size_bytes=int(match[2]),
+                    last_get_ns=last_get_ns,
+                    is_complete=is_complete,
+                    members=_load_members(directory),
+                )
             )
         return checkouts
 
@@ -170,12 +195,21 @@ class CheckoutCache:
     def remove_all_except(self, task_ids: Container[str], *, dry_run: bool) -> list[Checkout]:
         """Remove and return the complete checkouts of all other tasks."""
         complete = [checkout for checkout in self.scan() if checkout.is_complete]
-        others = [checkout for checkout in complete if checkout.task_id not in task_ids]
+        others = [
+            checkout
+            for checkout in complete
+            if not all(task_id in task_ids for task_id, _ in checkout.versions)
+        ]
         return others if dry_run else self._remove_checkouts(others)
 
     def remove_task(self, task: TaskQuery) -> None:
         """Remove all versions of a task."""
         self._remove_checkouts(self._scan_task(derive_task_id(task.cid, task.tag).hex()))
+
+    def remove_folders(self, task_ids: Container[str]) -> None:
+        """Remove the checkouts of the folders that have any of these tasks."""
+        folders = (checkout for checkout in self.scan() if checkout.members)
+        self._remove_checkouts(checkout for checkout in folders if checkout.has_any(task_ids))
 
     def _remove_checkouts(self, checkouts: Iterable[Checkout]) -> list[Checkout]:
         """Remove the given checkouts, except any used since the scan, and return those removed."""
@@ -218,15 +252,17 @@ def _select_expired(checkouts: Sequence[Checkout], store: StoreLookup) -> Iterat
     """Yield the expired checkouts, and start the grace period for newly orphaned ones."""
     versions = Counter[str]()
     over_quota: set[str] = set()
-    free_bytes = store.quota_bytes
+    free_bytes, deleted = store.quota_bytes, set(store.deleted)
     for checkout in sorted(checkouts, key=lambda checkout: checkout.last_get_ns, reverse=True):
-        if not checkout.is_complete or checkout.task_id in store.deleted:
+        if not checkout.is_complete or checkout.has_any(deleted):
             yield checkout
             continue
         versions[checkout.task_id] += 1
         marker = checkout.directory / ".orphaned"
         is_recent = versions[checkout.task_id] <= MAX_VERSIONS_PER_TASK
-        if _is_current(checkout, store) or (is_recent and _is_superseded(checkout, store)):
+        # A folder that has gained a file still has all those of its older checkouts.
+        is_current = not checkout.members and _is_current(checkout, store)
+        if is_current or (is_recent and _is_stored(checkout, store)):
             with suppress(OSError):
                 marker.unlink()
             free_bytes -= checkout.size_bytes
@@ -265,17 +301,39 @@ def _is_used_since_scan(checkout: Checkout) -> bool:
 
 
 def _is_current(checkout: Checkout, store: StoreLookup) -> bool:
-    return _shorten_digest(store.digests.get(checkout.task_id, "")) == checkout.digest_prefix
+    return all(
+        _shorten_digest(store.digests.get(task_id, "")) == digest_prefix
+        for task_id, digest_prefix in checkout.versions
+    )
 
 
-def _is_superseded(checkout: Checkout, store: StoreLookup) -> bool:
-    digests = store.superseded.get(checkout.task_id, ())
-    return checkout.digest_prefix in map(_shorten_digest, digests)
+def _is_stored(checkout: Checkout, store: StoreLookup) -> bool:
+    """Return whether the store has all of the content, even if that has been replaced."""
+    for task_id, digest_prefix in checkout.versions:
+        digests = (store.digests.get(task_id, ""), *store.superseded.get(task_id, ()))
+        if digest_prefix not in map(_shorten_digest, digests):
+            return False
+    return True
 
 
 def list_task_ids(checkouts: Iterable[Checkout]) -> list[str]:
-    """Return the distinct task ids of these checkouts."""
-    return list(dict.fromkeys(checkout.task_id for checkout in checkouts))
+    """Return the distinct ids of the tasks that these checkouts are copies of."""
+    return list(dict.fromkeys(task_id for item in checkouts for task_id, _ in item.versions))
+
+
+def _save_members(directory: Path, members: Sequence[ClusterEntry]) -> None:
+    if members:
+        versions = [(entry.entry_id, _shorten_digest(entry.digest)) for entry in members]
+        (directory / ".members.new").write_bytes(msgspec.msgpack.encode(versions))
+        (directory / ".members.new").rename(directory / ".members")
+
+
+def _load_members(directory: Path) -> tuple[tuple[str, str], ...]:
+    """Without them, the checkout of a folder expires like any that the store lacks."""
+    with suppress(OSError, msgspec.DecodeError):
+        data = (directory / ".members").read_bytes()
+        return msgspec.msgpack.decode(data, type=tuple[tuple[HexDigest, str], ...])
+    return ()
 
 
 def _shorten_digest(digest: str) -> str:

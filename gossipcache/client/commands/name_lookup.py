@@ -10,10 +10,11 @@ from msgspec.structs import replace
 
 from gossipcache.client.commands.folders.listing import Folder, check_unconstrained, list_folder
 from gossipcache.client.transport.api import ControlClient
-from gossipcache.errors import EntryNotFound, GossipcacheError
+from gossipcache.errors import EntryNotFound, GossipcacheError, UsageError
+from gossipcache.model.hints import format_command
 from gossipcache.model.ids import encode_task_name
-from gossipcache.model.results import ClusterEntry, ResolveResult
-from gossipcache.requests import ListRequest, ResolveRequest, TaskQuery
+from gossipcache.model.results import ResolveResult
+from gossipcache.requests import CopyRequest, ListRequest, ResolveRequest, StatusRequest, TaskQuery
 
 Connect = Callable[[], ControlClient]
 
@@ -65,19 +66,58 @@ def look_up_name(connect: Connect, task: TaskQuery) -> Iterator[TaskQuery | Fold
         raise
 
 
-def explain_miss(connect: Connect, task: TaskQuery, error: GossipcacheError) -> None:
-    """Tell in `error` how to name the folder that was probably meant.
+def retarget_copy(request: CopyRequest, source: TaskQuery) -> CopyRequest:
+    """Return `request` for the entry that its source means. `cp a/ b/` then is `cp a b`."""
+    if source == request.task:
+        return request
+    return replace(request, task=source, to_name=request.to_name.rstrip("/"))
 
-    That costs a page of a listing, for which every scheduler is asked.
+
+def check_has_versions(connect: Connect, task: TaskQuery, verb: str) -> None:
+    """Raise `UsageError` for a trailing slash, unless an entry with content has it in its name.
+
+    The name of another entry need not exist yet, so `verb` would wait for it forever.
     """
+    encode_task_name(task.cid, "")
+    if not task.cid.endswith("/"):
+        return
+    client, stripped = connect(), strip_slash(task)
+    literal = try_resolve(client, task)
+    if literal is not None and literal.size:
+        return
+    if try_resolve(client, stripped) is not None:
+        raise UsageError(
+            f"cannot {verb} {task.display_name}: the entry is named {stripped.cid!r}",
+            "omit the slash at the end of the name",
+        )
+    hint = f"{verb} the file that is written last, and then export the folder"
+    if verb == "pin":
+        to_here = ("--to", client.send(StatusRequest()).name)
+        push = format_command("push", task.cid, tag=task.tag, options=to_here)
+        hint = f"pin each of its files, or run {push} to download them once"
+    raise UsageError(
+        f"cannot {verb} {task.display_name}: it is a folder, which has no versions", hint
+    )
+
+
+def explain_miss(connect: Connect, task: TaskQuery, error: GossipcacheError) -> None:
+    """Tell in `error` how to name the folder that was probably meant."""
     prefix = f"{task.cid}/"
-    entries: tuple[ClusterEntry, ...] = ()
-    with suppress(GossipcacheError):
-        entries = connect().send(ListRequest(prefix, all=True), timeout_s=1).entries
-    tags = sorted({entry.tag for entry in entries})
+    tags = list_folder_tags(connect, task.cid)
     if not tags:
         return
     error.message += f", but names that start with {prefix!r} exist"
     error.hint = f"for that folder, use {shlex.quote(prefix)} as the name"
     if task.tag not in tags:
         error.hint += f", with `tag={tags[0]!r}`" if tags[0] else ", and omit the tag"
+
+
+def list_folder_tags(connect: Connect, name: str) -> list[str]:
+    """Return some tags under which `name` is a folder, for a hint.
+
+    That costs a page of a listing, for which every scheduler is asked.
+    """
+    with suppress(GossipcacheError):
+        page = connect().send(ListRequest(f"{name}/", all=True), timeout_s=1)
+        return sorted({entry.tag for entry in page.entries})
+    return []

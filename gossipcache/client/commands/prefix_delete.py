@@ -96,6 +96,7 @@ def run_deletion(
         else:
             deleted.append(task)
             holders.update(outcome)
+    checkouts.remove_folders({task.entry_id for task in deleted})
     result = PrefixDeleteResult(
         tuple(deleted),
         tuple(kept),

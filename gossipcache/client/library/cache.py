@@ -19,16 +19,29 @@ from gossipcache import requests
 from gossipcache.client.autostart import ensure_node_listening
 from gossipcache.client.checkouts.cache import CheckoutCache, look_up_tasks
 from gossipcache.client.checkouts.repair import has_links, repair_checkout
-from gossipcache.client.commands.batches import export_files, import_files, require_success
+from gossipcache.client.commands.batches import (
+    export_files,
+    import_files,
+    require_success,
+    run_until_failure,
+)
 from gossipcache.client.commands.export.command import build_export_request, export
 from gossipcache.client.commands.export.member_paths import check_not_member
-from gossipcache.client.commands.folders.export import export_folder, make_hosts_error
-from gossipcache.client.commands.folders.listing import Folder, require_complete
+from gossipcache.client.commands.folders.copy import copy_folder
+from gossipcache.client.commands.folders.export import export_folder, is_small, make_hosts_error
+from gossipcache.client.commands.folders.listing import Folder, list_folder, require_complete
+from gossipcache.client.commands.folders.push import push_folder
 from gossipcache.client.commands.folders.stat import stat_folder
 from gossipcache.client.commands.import_.command import import_path
 from gossipcache.client.commands.import_.sources import choose_name
 from gossipcache.client.commands.maintenance import collect_garbage, collect_status
-from gossipcache.client.commands.name_lookup import find_target, look_up_name, strip_slash
+from gossipcache.client.commands.name_lookup import (
+    check_has_versions,
+    find_target,
+    look_up_name,
+    retarget_copy,
+    strip_slash,
+)
 from gossipcache.client.commands.once import get_or_create, move_output
 from gossipcache.client.commands.prefix_delete import plan_deletion, run_deletion
 from gossipcache.client.library.arguments import (
@@ -70,6 +83,7 @@ from gossipcache.model.ids import derive_task_id, encode_task_name
 from gossipcache.model.path_filter import PathFilter, Patterns
 from gossipcache.model.results import (
     ClusterEntry,
+    CopyRole,
     DeleteResult,
     DirectoryFile,
     DiskUsage,
@@ -365,6 +379,8 @@ class Cache:
         copy that the cluster needs. Use `export` for a writable copy. Files that were removed from
         the checkout or replaced are restored, and files that were added stay.
 
+        A folder gets a new path whenever one of its files is added, replaced or deleted.
+
         Returns:
             A path under `~/.cache/gossipcache`, or under `files` in an explicitly chosen home. It
             is valid while the node stores the content, and for an hour afterwards. It expires
@@ -385,8 +401,9 @@ class Cache:
         self, client: ControlClient, task: TaskQuery, progress: ProgressCallback | None
     ) -> Path:
         with look_up_name(lambda: client, task) as found:
-            task = strip_slash(task) if isinstance(found, Folder) else found
-            resolve = requests.ResolveRequest(task)
+            if isinstance(found, Folder):
+                return self._get_folder(self._clone()._connect(client.deadline), found, progress)
+            task, resolve = found, requests.ResolveRequest(found)
             info = client.send(resolve)
         while True:
             try:
@@ -414,14 +431,68 @@ class Cache:
             with use_basic_hints():
                 export(client, request, progress)
 
+        def list_roles() -> list[CopyRole | None]:
+            return [client.send(requests.ResolveRequest(task, copy_role=True)).copy_role]
+
+        key = replace(task, digest=info.digest)
+        if info.path:
+            # The same path may be a deleted name, whose checkouts are removed at once.
+            key = replace(key, tag=derive_task_id(task.cid, task.tag).hex())
+        return self._provide_checkout(client, key, info.size, write, list_roles)
+
+    def _get_folder(
+        self, client: ControlClient, folder: Folder, progress: ProgressCallback | None
+    ) -> Path:
+        while True:
+            try:
+                return self._check_out_folder(client, folder, progress)
+            except FAILOVER_ERRORS:
+                failed = folder
+                with suppress(GossipcacheError):
+                    folder = list_folder(client, folder.task)
+                if not folder.files or folder.compute_digest() == failed.compute_digest():
+                    raise
+
+    def _check_out_folder(
+        self, client: ControlClient, folder: Folder, progress: ProgressCallback | None
+    ) -> Path:
+        task = folder.task
+
+        def write(path: Path, *, link: bool = True) -> None:
+            request = build_export_request(task, str(path), link=link, sync=True)
+            export_folder(client, folder, request, progress, is_pinned=True)
+
+        def find_role(entry: ClusterEntry) -> CopyRole | None:
+            request = requests.ResolveRequest(folder.build_query(entry), copy_role=True)
+            return client.send(request).copy_role
+
+        def list_roles() -> list[CopyRole | None]:
+            large = [entry for entry in folder.files if not is_small(entry)]
+            return run_until_failure(client, large, find_role)
+
+        # The prefix may be the name of a deleted marker too.
+        key = TaskQuery(task.cid, task.task_id.hex(), folder.compute_digest())
+        return self._provide_checkout(client, key, folder.size, write, list_roles, folder.files)
+
+    def _provide_checkout(
+        self,
+        client: ControlClient,
+        key: TaskQuery,
+        size_bytes: int,
+        write: Callable[..., None],
+        list_roles: Callable[[], Sequence[CopyRole | None]],
+        members: Sequence[ClusterEntry] = (),
+    ) -> Path:
+        """Return the checkout `key`. `list_roles` describes the copies that it may link to."""
+
         def unlink_needed_files(path: Path) -> None:
             """Replace hard links to a copy that the cluster needs. No mode keeps root out."""
             if os.geteuid() != ROOT_UID or not has_links(path):
                 return
-            role = client.send(requests.ResolveRequest(task, copy_role=True)).copy_role
+            roles = list_roles()
             # A download stays usable if it fits the disk only once.
-            if role == "imported" or (
-                role == "needed" and shutil.disk_usage(path).free > info.size
+            if "imported" in roles or (
+                "needed" in roles and shutil.disk_usage(path).free > size_bytes
             ):
                 repair_checkout(path, partial(write, link=False), keeps_links=False)
 
@@ -429,12 +500,8 @@ class Cache:
             with suppress(OSError):  # The link already exists, or this user has no node.
                 self._home.checkouts_link_path.symlink_to(self._checkout_root)
         checkouts, look_up = CheckoutCache(self._checkout_root), partial(look_up_tasks, client)
-        key = replace(task, digest=info.digest)
-        if info.path:
-            # The same path may be a deleted name, whose checkouts are removed at once.
-            key = replace(key, tag=derive_task_id(task.cid, task.tag).hex())
         return checkouts.get_or_create(
-            key, info.size, write, look_up, client.back_off, unlink_needed_files
+            key, size_bytes, write, look_up, client.back_off, unlink_needed_files, members
         )
 
     def get_or_create(
@@ -969,7 +1036,8 @@ class Cache:
                 weights = cache.get("policy", "latest", digest=version.digest)
 
         Versions that are replaced quickly may be skipped, but the latest is always yielded. The
-        entry does not have to exist yet, and the iterator survives node restarts.
+        entry does not have to exist yet, and the iterator survives node restarts. For a folder, it
+        raises `UsageError`.
 
         Args:
             timeout_s: Limits each wait for a version. After `TimedOut`, you can go on iterating.
@@ -1000,6 +1068,8 @@ class Cache:
         # Only the first call may start a node. Later calls wait for it to come back.
         deadline = Deadline(timeout_s)
         client = self._client.with_deadline(deadline) if after else self._connect(deadline)
+        if after is None:
+            check_has_versions(lambda: client, task, "watch")
         return client.wait_for_version(task, after)
 
     def push(
@@ -1030,9 +1100,11 @@ class Cache:
         """
         task = TaskQuery(name, tag, digest, publisher)
         names = (to,) if isinstance(to, str) else tuple(to)
-        return self._start_call(timeout_s).send(
-            requests.PushRequest(task, names, no_wait), progress
-        )
+        request, client = requests.PushRequest(task, names, no_wait), self._start_call(timeout_s)
+        with look_up_name(lambda: client, task) as found:
+            if isinstance(found, Folder):
+                return push_folder(client, found, request, progress)
+            return client.send(replace(request, task=found), progress)
 
     def copy(
         self,
@@ -1057,10 +1129,11 @@ class Cache:
             EntryNotFound: If the source does not exist.
             Conflict: If the destination has different content and `replace` is false.
             NodeUnreachable: If no node with a copy is reachable.
+            PartialFailure: If only a part of a folder is done. Another call does the rest.
         """
         task = TaskQuery(source, tag)
         request = requests.CopyRequest(task, destination, to_tag, replace)
-        return self._start_call(timeout_s).send(request)
+        return self._copy(request, timeout_s)
 
     def move(
         self,
@@ -1075,7 +1148,14 @@ class Cache:
         """Rename an entry. This is `copy`, with the same arguments, followed by `delete`."""
         task = TaskQuery(source, tag)
         request = requests.CopyRequest(task, destination, to_tag, replace, move=True)
-        return self._start_call(timeout_s).send(request)
+        return self._copy(request, timeout_s)
+
+    def _copy(self, request: requests.CopyRequest, timeout_s: float | None) -> ImportResult:
+        client = self._clone()._start_call(timeout_s)
+        with look_up_name(lambda: client, request.task) as found:
+            if isinstance(found, Folder):
+                return copy_folder(client, found, request, CheckoutCache(self._checkout_root))
+            return client.send(retarget_copy(request, found))
 
     def rollback(self, name: str, tag: str = "", *, timeout_s: float | None = None) -> ImportResult:
         """Make the previous version of an entry current again. A second call undoes the first.
@@ -1143,7 +1223,7 @@ class Cache:
             TimedOut: If the listing may be incomplete. Nothing is deleted then.
             PartialFailure: If only some of the entries could be deleted; see its `failures`.
         """
-        client = self._start_call(timeout_s)
+        client = self._clone()._start_call(timeout_s)  # An interrupt aborts it.
         plan = plan_deletion(client, prefix, keep_last)
         if dry_run:
             return plan
@@ -1172,9 +1252,14 @@ class Cache:
 
         Args:
             no_wait: Return before the download is complete.
+
+        Raises:
+            UsageError: If `name` is a folder, or a path inside a directory. Nothing is pinned.
         """
         request = requests.PinRequest(TaskQuery(name, tag), no_wait)
-        return self._start_call(timeout_s).send(request, progress)
+        client = self._start_call(timeout_s)
+        check_has_versions(lambda: client, request.task, "pin")
+        return client.send(request, progress)
 
     def unpin(self, name: str, tag: str = "", *, timeout_s: float | None = None) -> None:
         """Stop updating an entry on this node, and allow its copy to be evicted.

@@ -14,11 +14,9 @@ from gossipcache import requests
 from gossipcache.daemon.handlers.call import ApiCall
 from gossipcache.daemon.handlers.progress_stream import finish_with_result, run_with_progress_stream
 from gossipcache.daemon.handlers.request_body import (
-    MAX_BATCH_BYTES,
-    check_batch_size,
-    decode_json_object,
     open_received_file,
     open_required_file,
+    read_batch_requests,
 )
 from gossipcache.httpd.ndjson import NDJSON_HEADER, encode_line
 from gossipcache.model.results import ProgressCallback
@@ -70,9 +68,7 @@ async def fetch_task(call: ApiCall, request: requests.FetchRequest) -> None:
 async def fetch_batch(call: ApiCall, _request: requests.BatchFetchRequest) -> None:
     """Respond with the content of each requested task that is small enough to send inline."""
     exchange = call.exchange
-    lines = (await exchange.read_body(MAX_BATCH_BYTES)).splitlines()
-    check_batch_size(len(lines))
-    fetches = [requests.FetchRequest.from_parameters(decode_json_object(line)) for line in lines]
+    fetches = await read_batch_requests(exchange, requests.FetchRequest)
     exports = await call.node.export_inline(fetches)
     await exchange.start_response(200, [NDJSON_HEADER], is_ndjson=True)
     for index, (data, result) in exports.items():

@@ -6,16 +6,18 @@ import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import PurePath
+from typing import Any, TypeVar
 
 import trio
 
 from gossipcache.errors import UsageError
 from gossipcache.httpd.connection import close_in_thread
 from gossipcache.httpd.exchange import Exchange
-from gossipcache.requests import MAX_BATCH_ENTRIES
+from gossipcache.requests import MAX_BATCH_ENTRIES, Request
 from gossipcache.system.disk import OsFile
 
 OCTET_STREAM_MEDIA_TYPE = "application/octet-stream"
+R = TypeVar("R", bound=Request[Any])
 MAX_BATCH_BYTES = 32 * 2**20
 
 
@@ -28,6 +30,13 @@ def decode_json_object(data: bytes) -> dict[str, object]:
     if not isinstance(values, dict):
         raise UsageError("invalid request body: expected a JSON object")
     return values
+
+
+async def read_batch_requests(exchange: Exchange, request_type: type[R]) -> list[R]:
+    """Decode a body that has the parameters of one request on each line."""
+    lines = (await exchange.read_body(MAX_BATCH_BYTES)).splitlines()
+    check_batch_size(len(lines))
+    return [request_type.from_parameters(decode_json_object(line)) for line in lines]
 
 
 def check_batch_size(entries: int) -> None:

@@ -83,6 +83,8 @@ _ROUTES: tuple[tuple[type[Request[Any]], Callable[[ApiCall, Any], object]], ...]
     requests.BatchImportRequest.handled_by(imports.import_batch),
     requests.BatchFetchRequest.handled_by(exports.fetch_batch),
     requests.BatchReadRequest.handled_by(reads.read_batch),
+    requests.BatchCopyRequest.handled_by(tasks.copy_batch),
+    requests.BatchPushRequest.handled_by(tasks.push_task),
     # One task
     requests.ImportRequest.handled_by(imports.import_task),
     requests.StatRequest.handled_by(tasks.stat_task),

@@ -10,8 +10,9 @@ from msgspec.structs import replace
 
 from gossipcache import requests
 from gossipcache.daemon.handlers.call import ApiCall
-from gossipcache.daemon.handlers.progress_stream import stream_operation
-from gossipcache.httpd.ndjson import encode_line
+from gossipcache.daemon.handlers.progress_stream import finish_with_result, stream_operation
+from gossipcache.daemon.handlers.request_body import read_batch_requests
+from gossipcache.httpd.ndjson import NDJSON_HEADER, BatchResultWriter, encode_line
 from gossipcache.model import results
 from gossipcache.model.ids import is_listed
 from gossipcache.model.results import ProgressCallback
@@ -83,7 +84,18 @@ async def resolve_task(call: ApiCall, request: requests.ResolveRequest) -> resul
     )
 
 
-async def push_task(call: ApiCall, request: requests.PushRequest) -> None:
+async def copy_batch(call: ApiCall, _request: requests.BatchCopyRequest) -> None:
+    exchange = call.exchange
+    copies = await read_batch_requests(exchange, requests.CopyRequest)
+    await exchange.start_response(200, [NDJSON_HEADER], is_ndjson=True)
+    writer = BatchResultWriter(exchange.write)
+    await writer.run(partial(call.node.copy_many, copies))
+    await finish_with_result(exchange, {"entries": writer.count, "failed": writer.failed})
+
+
+async def push_task(
+    call: ApiCall, request: requests.PushRequest | requests.BatchPushRequest
+) -> None:
     await stream_operation(call, lambda progress: call.node.push(request, progress=progress))
 
 

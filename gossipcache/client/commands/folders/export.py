@@ -41,6 +41,7 @@ from gossipcache.files.reserved_names import is_reserved_name
 from gossipcache.files.scratch import register_scratch
 from gossipcache.model.results import (
     ChangeAction,
+    ClusterEntry,
     DownloadSource,
     ExportResult,
     FileChange,
@@ -143,7 +144,7 @@ class _FolderUpdate:
             self._add([member for member in members if not is_there[member]], new_directories)
         finally:
             if not (request.dry_run or request.sync):
-                known.record(list(filter(_is_small, self._results.keys() - kept)))
+                known.record([item for item in self._results.keys() - kept if is_small(item.entry)])
         if members and not self._results:
             raise make_no_match_error(self._folder)
         return self._sum_results(new_directories)
@@ -192,7 +193,7 @@ class _FolderUpdate:
         self._export(members)
 
     def _export(self, members: Sequence[Member]) -> None:
-        small = [member for member in members if _is_small(member)]
+        small = [member for member in members if is_small(member.entry)]
         if small and not self._request.dry_run:
             with register_scratch(self._client.home, self._root) as token:
                 requests = list(map(self._build_request, small))
@@ -234,14 +235,14 @@ class _FolderUpdate:
         request = self._request
         # A batch takes neither `link` nor `local`. As in a directory, only large files are linked,
         # and `check_cached` has found the small ones. The client's deadline is the timeout.
-        is_small = _is_small(member)
+        is_batched = is_small(member.entry)
         return replace(
             request,
             task=self._folder.build_query(member.entry),
             path=self._root / member.path,
             path_filter=member.path_filter,
-            link=request.link and not is_small,
-            local=request.local and not is_small,
+            link=request.link and not is_batched,
+            local=request.local and not is_batched,
             timeout_s=None,
             create_parents=request.dry_run,
         )
@@ -296,8 +297,9 @@ class _FolderUpdate:
             yield f"{self._root} also has files that are not in the folder: {listed}"
 
 
-def _is_small(member: Member) -> bool:
-    return member.entry.kind == "file" and member.entry.size <= MAX_BATCHED_FILE_BYTES
+def is_small(entry: ClusterEntry) -> bool:
+    """Return whether an entry may be exported in a batch. It is never linked."""
+    return entry.kind == "file" and entry.size <= MAX_BATCHED_FILE_BYTES
 
 
 def _describe_file(member: Member, *, action: ChangeAction | None) -> ExportResult:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from msgspec import Struct
+from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from gossipcache.client.transport.api import ControlClient
@@ -30,6 +30,13 @@ class Folder(Struct, frozen=True):
     @property
     def size(self) -> int:
         return sum(entry.size for entry in self.entries)
+
+    def compute_digest(self) -> str:
+        """Return a hash of the names and the digests of the entries."""
+        from blake3 import blake3  # Slow to import.
+
+        versions = [(entry.name, entry.digest) for entry in self.entries]
+        return f"folder:{blake3(msgpack.encode(versions)).hexdigest()}"
 
     def get_path(self, entry: ClusterEntry) -> str:
         """Return the rest of an entry's name. Any member may have chosen that text."""
