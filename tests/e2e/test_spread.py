@@ -113,6 +113,14 @@ def test_second_run_adds_copies_and_restores_lost_file(importer, pair, tmp_path)
     assert [entry.copies for entry in importer.list("data/")] == [2] * 6
 
 
+def test_second_run_without_ttl_keeps_the_files_for_good(importer, tmp_path):
+    (name,) = make_dataset(tmp_path / "data", 1, 10)
+    time.sleep(SETTLE_S)
+    importer.import_file(tmp_path / "data", spread=True, ttl_s=1000)
+    importer.import_file(tmp_path / "data", spread=True)
+    assert importer.stat(f"data/{name}").expires_at is None
+
+
 def test_write_through_memory_map_is_noticed(importer, tmp_path):
     (name,) = make_dataset(tmp_path / "data", 1, 4096)
     with open(tmp_path / "data" / name, "r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:

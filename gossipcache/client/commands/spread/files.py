@@ -113,5 +113,5 @@ class ImportedFiles:
 
 def _identify(request: ImportRequest, entry: ClusterEntry | ImportResult) -> bytes:
     """Return what tells apart two imports of a file that has not changed."""
-    options = request.copies, request.times, request.private, request.denied_bits
+    options = request.copies, request.ttl_s, request.times, request.private, request.denied_bits
     return msgspec.msgpack.encode([entry.entry_id, entry.digest, *options])
