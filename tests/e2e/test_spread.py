@@ -121,6 +121,24 @@ def test_second_run_without_ttl_keeps_the_files_for_good(importer, tmp_path):
     assert importer.stat(f"data/{name}").expires_at is None
 
 
+def test_files_stay_on_their_machines_when_copies_is_omitted(tmp_path):
+    source = tmp_path / "data"
+    files = make_dataset(source, 16, 100)
+    with cluster(4) as nodes:
+
+        def list_shares():
+            return [{row.name for row in node.usage("data/").rows} for node in nodes]
+
+        nodes[0].import_file(source, spread=True, copies=2)
+        shares = list_shares()
+        nodes[0].import_file(source, spread=True)
+        assert list_shares() == shares
+        for name in files:
+            (source / name).write_text(name)
+        assert nodes[0].import_file(source, spread=True, replace=True).copies == 2
+        assert list_shares() == shares
+
+
 def test_write_through_memory_map_is_noticed(importer, tmp_path):
     (name,) = make_dataset(tmp_path / "data", 1, 4096)
     with open(tmp_path / "data" / name, "r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:

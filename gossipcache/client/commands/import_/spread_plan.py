@@ -32,27 +32,34 @@ def plan_spread(
 ) -> SpreadPlan:
     """Assign each name in `sizes` to `copies` machines, or to all if there are fewer.
 
-    A name that is among the existing `entries` stays where it is. Raises `NoSpace`.
+    A name that is among the existing `entries` stays where it is. It may ask for more than `copies`
+    already, which only the node knows, so all its holders are listed. Raises `NoSpace`.
     """
     count = min(copies, len(machines))
-    holders = {name: _list_holders(entries.get(name)) for name in sizes}
+    holders = {name: _list_holders(entries.get(name), machines) for name in sizes}
     total_bytes = sum(size * max(0, count - len(holders[name])) for name, size in sizes.items())
     placement = BoundedPlacement(machines, total_bytes)
     assigned, local_names = {}, set()
     for name in sorted(sizes, key=sizes.__getitem__, reverse=True):
-        chosen = placement.assign(derive_task_id(name, tag), sizes[name], count, holders[name])
+        listed_count = max(count, len(holders[name]))
+        key = derive_task_id(name, tag)
+        chosen = placement.assign(key, sizes[name], listed_count, holders[name])
         if not chosen or len(chosen) < count:
             raise _make_no_room_error(name, total_bytes, machines)
         assigned[name] = ",".join(machine.id for machine in chosen)
-        if any(machine.is_local for machine in chosen):
+        if any(machine.is_local for machine in chosen[:count]):
             local_names.add(name)
     local = [machine for machine in machines if machine.is_local]
     transit_bytes = sum(item.room_bytes - placement.added_bytes[item.id] for item in local)
     return SpreadPlan(assigned, local_names, transit_bytes)
 
 
-def _list_holders(entry: ClusterEntry | None) -> list[str]:
-    return [] if entry is None else [holder.node for holder in entry.holders]
+def _list_holders(entry: ClusterEntry | None, machines: Sequence[StorageMachine]) -> list[str]:
+    """Return the ids of those `machines` that have a copy of `entry`."""
+    if entry is None:
+        return []
+    nodes = {holder.node for holder in entry.holders}
+    return [machine.id for machine in machines if machine.id in nodes]
 
 
 def _make_no_room_error(name: str, total_bytes: int, machines: Sequence[StorageMachine]) -> NoSpace:
