@@ -9,8 +9,9 @@ import time
 
 import pytest
 
-from gossipcache.errors import Conflict, NoSpace, PartialFailure, UsageError
+from gossipcache.errors import Conflict, NoSpace, NotPermitted, PartialFailure, UsageError
 from gossipcache.testing import cluster
+from tests.fakes.permissions import run_unprivileged
 
 pytestmark = pytest.mark.slow
 
@@ -137,6 +138,17 @@ def test_files_stay_on_their_machines_when_copies_is_omitted(tmp_path):
             (source / name).write_text(name)
         assert nodes[0].import_file(source, spread=True, replace=True).copies == 2
         assert list_shares() == shares
+
+
+def test_unreadable_file_is_refused_before_any_import(importer, tmp_path):
+    name, *_ = make_dataset(tmp_path / "data", 3, 10)
+    (tmp_path / "data" / name).chmod(0)
+    arguments = "--home", importer.home, "import", "--spread", tmp_path / "data"
+    refused = run_unprivileged(*arguments)
+    assert refused.returncode == NotPermitted.exit_code
+    assert "--exclude" in refused.stderr
+    assert not importer.list("data")
+    assert run_unprivileged(*arguments, "--exclude", name).returncode == 0
 
 
 def test_write_through_memory_map_is_noticed(importer, tmp_path):

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
 from operator import attrgetter
+from pathlib import PurePath
 
 from msgspec.structs import replace
 
@@ -36,7 +37,7 @@ from gossipcache.errors import (
     UsageError,
     from_code,
 )
-from gossipcache.files.scan import ScannedTree, scan_tree
+from gossipcache.files.scan import ScannedTree, check_readable, scan_tree
 from gossipcache.model.hints import LONGER_TIMEOUT_HINT, format_command
 from gossipcache.model.path_filter import PathFilter
 from gossipcache.model.results import (
@@ -66,6 +67,7 @@ def import_spread(
 
     Raises:
         UsageError: The path is no directory, or has a symlink or no file.
+        NotPermitted: A file cannot be read. Nothing has been imported then.
         NoSpace: The cluster has no room. Nothing has been imported then.
         PartialFailure: Some files have failed. If none was imported, their error is raised instead.
     """
@@ -79,6 +81,7 @@ def import_spread(
     files = list_files(tree, folder, replace(request, spread=False, timeout_s=None))
     entries = _list_entries(client, folder, request.tag)
     due = [file for file in files if not imported_files.is_current(file, entries.get(file.name))]
+    _check_readable(request.path, due)
     run = _SpreadRun(client, imported_files, mark_errors(on_progress))
     try:
         outcomes = run.import_all(due, entries)
@@ -139,6 +142,15 @@ def _scan(request: ImportRequest, path_filter: PathFilter) -> ScannedTree:
         return scan_tree(
             OsDisk(), request.path, follow_links=request.follow_links, path_filter=path_filter
         )
+    except OSError as error:
+        raise convert_os_error(error) from error
+
+
+def _check_readable(directory: PurePath, files: Iterable[SpreadFile]) -> None:
+    """Raise `NotPermitted` now, because later we would take it for a refusal of all names."""
+    entries = {file.scanned.entry.path: file.scanned for file in files}
+    try:
+        check_readable(OsDisk(), directory, ScannedTree(entries=entries))
     except OSError as error:
         raise convert_os_error(error) from error
 
