@@ -2,6 +2,7 @@
 
 import json
 import mmap
+import os
 import random
 import subprocess
 import sys
@@ -149,6 +150,14 @@ def test_unreadable_file_is_refused_before_any_import(importer, tmp_path):
     assert "--exclude" in refused.stderr
     assert not importer.list("data")
     assert run_unprivileged(*arguments, "--exclude", name).returncode == 0
+
+
+def test_file_whose_name_is_invalid_is_named(importer, tmp_path):
+    make_dataset(tmp_path / "data", 1, 10)
+    (tmp_path / "data" / os.fsdecode(b"caf\xe9")).touch()
+    with pytest.raises(UsageError, match="caf"):
+        importer.import_file(tmp_path / "data", spread=True)
+    assert not importer.list("data")
 
 
 def test_write_through_memory_map_is_noticed(importer, tmp_path):

@@ -47,7 +47,7 @@ def list_files(tree: ScannedTree, folder: str, template: ImportRequest) -> list[
     for path, scanned in sorted(tree.entries.items()):
         if isinstance(scanned.entry, FileEntry):
             name = folder + decode_path(path)
-            encode_task_name(name, template.tag)
+            _check_name(name, scanned)
             # An entry has no directories above it that would keep others out.
             mask = split_mask(derive_inherited_mask(path, tree.directory_masks))
             request = replace(template, path=scanned.path, cid=name, **mask)
@@ -58,6 +58,15 @@ def list_files(tree: ScannedTree, folder: str, template: ImportRequest) -> list[
             "check that its disk is mounted",
         )
     return files
+
+
+def _check_name(name: str, scanned: ScannedEntry) -> None:
+    try:
+        encode_task_name(name, "")
+    except UsageError as error:
+        raise UsageError(
+            f"cannot spread {str(scanned.path)!r}: {error.message}", "rename or exclude the file"
+        ) from error
 
 
 def _check_no_symlinks(tree: ScannedTree) -> None:
