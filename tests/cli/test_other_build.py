@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from gossipcache.errors import InternalError, UnsupportedVersion, UsageError
+from gossipcache.errors import InternalError, NotFound, UnsupportedVersion, UsageError
 from gossipcache.requests import Request, StatRequest
 from tests.cli.conftest import RunCli
 from tests.embedded import EmbeddedDaemon
@@ -64,3 +64,11 @@ def test_usage_error_names_other_build_only_when_node_is_outdated(
     monkeypatch.setattr("gossipcache.client.transport.api.is_outdated", lambda _home: is_outdated)
     expected = UnsupportedVersion if is_outdated else UsageError
     assert run("--json", "stat", "model").error["code"] == expected.code
+
+
+def test_unknown_path_names_other_build_when_node_has_no_code_for_it(run, daemon, monkeypatch):
+    monkeypatch.setattr("gossipcache.client.transport.api.is_outdated", lambda _home: True)
+    assert run("--json", "cp", "missing", "copy").error["code"] == NotFound.code
+    refusal = NotFound("no such path: /v1/entries", "see the control API reference")
+    monkeypatch.setattr(StatRequest, "from_parameters", Mock(side_effect=refusal))
+    assert run("--json", "stat", "model").error["code"] == UnsupportedVersion.code

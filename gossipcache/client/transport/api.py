@@ -436,7 +436,9 @@ class ControlClient:
         if error.code in (UnknownRequest.code, UnknownPath.code):
             return make_other_build_error(error.message)
         # A node that predates these codes calls an unknown parameter a usage error.
-        if error.code == UsageError.code and is_outdated(self.home):
+        # It gives an unknown path the code of a missing entry, but the hint of `UnknownPath`.
+        may_be_unknown = error.code == UsageError.code or error.hint == UnknownPath.default_hint
+        if may_be_unknown and is_outdated(self.home):
             return make_other_build_error(error.message)
         return error
 
