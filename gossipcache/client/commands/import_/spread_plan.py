@@ -11,6 +11,9 @@ from gossipcache.model.ids import derive_task_id
 from gossipcache.model.results import ClusterEntry, StorageMachine
 from gossipcache.model.units import format_count, format_size
 
+ASSUMED_TRANSIT_BYTES = 8 * 2**20
+"""For a machine that takes no share, such as an untrusted one. We are not told its room."""
+
 
 class SpreadPlan(NamedTuple):
     """Where the files go."""
@@ -50,6 +53,8 @@ def plan_spread(
         if any(machine.is_local for machine in chosen[:count]):
             local_names.add(name)
     local = [machine for machine in machines if machine.is_local]
+    if not local:
+        return SpreadPlan(assigned, local_names, ASSUMED_TRANSIT_BYTES)
     transit_bytes = sum(item.room_bytes - placement.added_bytes[item.id] for item in local)
     return SpreadPlan(assigned, local_names, transit_bytes)
 
