@@ -16,7 +16,7 @@ from gossipcache.cli.options import (
     task_argument,
 )
 from gossipcache.cli.output import format_task_name
-from gossipcache.client.commands.folders.listing import Folder
+from gossipcache.client.commands.folder_listing import Folder
 from gossipcache.client.commands.name_lookup import look_up_name, retarget_copy
 from gossipcache.model.results import ImportResult
 from gossipcache.model.units import format_count, format_size

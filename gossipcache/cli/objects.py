@@ -33,7 +33,7 @@ from gossipcache.cli.output import (
 from gossipcache.cli.output_paths import check_output_path
 from gossipcache.client.commands.export.command import build_export_request, export
 from gossipcache.client.commands.export.destination import is_stdout
-from gossipcache.client.commands.folders.listing import Folder
+from gossipcache.client.commands.folder_listing import Folder
 from gossipcache.client.commands.name_lookup import look_up_name, strip_slash
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import (

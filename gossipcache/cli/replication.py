@@ -17,7 +17,7 @@ from gossipcache.cli.options import (
     task_argument,
 )
 from gossipcache.cli.output import format_table, format_task_name, format_transfer_size
-from gossipcache.client.commands.folders.listing import Folder
+from gossipcache.client.commands.folder_listing import Folder
 from gossipcache.client.commands.folders.push import push_folder
 from gossipcache.client.commands.name_lookup import check_has_versions, look_up_name
 from gossipcache.errors import PartialFailure, UsageError

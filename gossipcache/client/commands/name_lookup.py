@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 
 from msgspec.structs import replace
 
-from gossipcache.client.commands.folders.listing import Folder, check_unconstrained, list_folder
+from gossipcache.client.commands.folder_listing import Folder, check_unconstrained, list_folder
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import EntryNotFound, GossipcacheError, UsageError
 from gossipcache.model.hints import format_command

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from gossipcache.client.checkouts.cache import CheckoutCache
 from gossipcache.client.commands.batches import run_remaining
-from gossipcache.client.commands.folders.listing import require_complete
+from gossipcache.client.commands.folder_listing import require_complete
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import (
     Conflict,

@@ -12,7 +12,7 @@ from typing import Any
 
 from fsspec.utils import stringify_path
 
-from gossipcache.client.commands.folders.listing import require_complete
+from gossipcache.client.commands.folder_listing import require_complete
 from gossipcache.client.fsspec.errors import make_member_error, translate_errors
 from gossipcache.client.fsspec.listing import StrictFileSystem
 from gossipcache.client.fsspec.paths import join_tag, split_tag

@@ -31,7 +31,7 @@ from fsspec.utils import stringify_path
 from msgspec.structs import replace
 
 from gossipcache.client.commands.export.fetching import get_scratch_directory
-from gossipcache.client.commands.folders.listing import require_complete
+from gossipcache.client.commands.folder_listing import require_complete
 from gossipcache.client.commands.import_.command import import_path
 from gossipcache.client.commands.import_.sources import find_inherited_mask
 from gossipcache.client.fsspec.copies import CopyPlanner, CopyStep

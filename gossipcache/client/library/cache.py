@@ -27,9 +27,9 @@ from gossipcache.client.commands.batches import (
 )
 from gossipcache.client.commands.export.command import build_export_request, export
 from gossipcache.client.commands.export.member_paths import check_not_member
+from gossipcache.client.commands.folder_listing import Folder, list_folder, require_complete
 from gossipcache.client.commands.folders.copy import copy_folder
 from gossipcache.client.commands.folders.export import export_folder, is_small, make_hosts_error
-from gossipcache.client.commands.folders.listing import Folder, list_folder, require_complete
 from gossipcache.client.commands.folders.push import push_folder
 from gossipcache.client.commands.folders.stat import stat_folder
 from gossipcache.client.commands.import_.command import import_path

@@ -1,4 +1,4 @@
 """The commands on a folder: the entries of one tag whose names share a prefix such as `run/3/`.
 
-A folder has no record. `listing` finds its entries, and each other module does one command on them.
+A folder has no record, so each command starts from a `folder_listing`.
 """

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from gossipcache.client.checkouts.cache import CheckoutCache
 from gossipcache.client.commands.batches import pack_batches, run_until_failure
+from gossipcache.client.commands.folder_listing import Folder, is_marker, list_folder
 from gossipcache.client.commands.folders.layout import list_parents
-from gossipcache.client.commands.folders.listing import Folder, is_marker, list_folder
 from gossipcache.client.commands.name_lookup import strip_slash, try_resolve
 from gossipcache.client.commands.prefix_delete import run_deletion
 from gossipcache.client.transport.api import ControlClient

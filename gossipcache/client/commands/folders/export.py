@@ -24,6 +24,7 @@ from gossipcache.client.commands.export.destination import (
     is_stream,
 )
 from gossipcache.client.commands.export.turns import take_turn
+from gossipcache.client.commands.folder_listing import Folder
 from gossipcache.client.commands.folders.known_outputs import KnownOutputs
 from gossipcache.client.commands.folders.layout import (
     Layout,
@@ -31,7 +32,6 @@ from gossipcache.client.commands.folders.layout import (
     make_no_match_error,
     plan_layout,
 )
-from gossipcache.client.commands.folders.listing import Folder
 from gossipcache.client.commands.folders.progress import FolderProgress
 from gossipcache.client.commands.folders.stat import check_cached
 from gossipcache.client.transport.api import ControlClient

@@ -10,7 +10,7 @@ from itertools import accumulate
 
 from msgspec import Struct
 
-from gossipcache.client.commands.folders.listing import Folder, is_marker
+from gossipcache.client.commands.folder_listing import Folder, is_marker
 from gossipcache.errors import Conflict, NotFound, UsageError
 from gossipcache.files.reserved_names import is_reserved_name
 from gossipcache.model.hints import format_command

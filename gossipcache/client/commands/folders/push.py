@@ -8,7 +8,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from gossipcache.client.commands.batches import pack_batches
-from gossipcache.client.commands.folders.listing import Folder
+from gossipcache.client.commands.folder_listing import Folder
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.model.results import Progress, ProgressCallback, PushedCopy, PushResult
 from gossipcache.requests import BatchPushRequest, PushRequest

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from gossipcache.client.checkouts.cache import look_up_tasks
-from gossipcache.client.commands.folders.listing import Folder, list_folder
+from gossipcache.client.commands.folder_listing import Folder, list_folder
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.client.transport.deadline import Deadline
 from gossipcache.errors import EntryNotFound, FolderUnavailable
