@@ -8,7 +8,6 @@ import shutil
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from copy import copy
 from functools import partial
 from pathlib import Path, PurePath, PurePosixPath
 from typing import TYPE_CHECKING, Any, Literal, overload
@@ -1377,7 +1376,8 @@ class Cache:
         """
         if self._is_clone:
             return self
-        clone = copy(self)
+        clone = object.__new__(type(self))  # `copy` would follow a subclass's way of pickling.
+        vars(clone).update(vars(self))
         clone._is_clone = True
         clone._set_connection_pool(self._pool)
         return clone
