@@ -38,8 +38,6 @@ MIN_READAHEAD_BYTES = 256 * 1024
 MAX_READAHEAD_BYTES = 8 * 2**20
 MAX_DIRECT_RUN_BYTES = 16 * 2**20
 """A longer read in order is streamed, because the node then keeps its version until it ends."""
-OFFSET_PAST_END = 2**62
-"""A range that starts here returns a task's size and blob id without downloading any content."""
 WRITE_BUFFER_BYTES = 2**20
 MAX_SEND_BYTES = 16 * 2**20
 """A larger write is split, because a timeout limits each wait rather than the whole write."""
@@ -110,11 +108,8 @@ class EntryFile(io.RawIOBase):
         """Where the position was last moved to, other than by a read."""
         self._size = 0
         self._is_cached = False
-        if not request.sparse:  # Start the download now; the first read waits for it.
-            self._fill_readahead_window(only_if_cached=True)
-        else:
-            start, stop = OFFSET_PAST_END, OFFSET_PAST_END + 1
-            self._request_range(lambda _part: None, start, stop, only_if_cached=True)
+        # Unless the request is sparse, this starts the download, and the first read waits for it.
+        self._fill_readahead_window(only_if_cached=True)
         is_digest_name = is_sha256_cid(request.task.cid)
         self._needs_digest = is_digest_name and not (request.sparse or self._is_cached)
         self._prefix_bytes = 0

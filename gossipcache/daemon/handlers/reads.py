@@ -131,6 +131,9 @@ async def _send_framed_content(
     if reader.is_cached or not request.only_if_cached:
         requested = requested_range(exchange.request, reader.size, _format_etag(reader))
         start, stop = requested or (0, reader.size)
+    # A sparse probe takes a file only if it gets all of it. A full store would fetch that again.
+    if request.sparse and request.only_if_cached and stop - start < reader.size:
+        start = stop = 0
     headers = [("content-type", FRAMED_MEDIA_TYPE)]
     # Cached content cannot stall, so a short response waits for its last line, and takes one write.
     if reader.is_cached and stop - start <= MAX_SHORT_RESPONSE_BYTES:
