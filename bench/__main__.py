@@ -14,7 +14,19 @@ from pathlib import Path
 import click
 
 import gossipcache
-from bench import compression, delta, directories, everyday, fleet, hits, readers, sizes, ssh, wan
+from bench import (
+    compression,
+    datasets,
+    delta,
+    directories,
+    everyday,
+    fleet,
+    hits,
+    readers,
+    sizes,
+    ssh,
+    wan,
+)
 from bench.burst import measure_burst
 from bench.compression import measure_compression
 from bench.delta import MAX_RUNS, measure_delta
@@ -56,6 +68,7 @@ BENCHMARKS: dict[str, Callable[[BenchmarkParams], Report]] = {
     "stat": measure_latency,
     "hits": measure_hits,
     "burst": measure_burst,
+    "datasets": datasets.measure_datasets,
     "wan": measure_wan,
     "delta": measure_delta,
     "compression": measure_compression,
@@ -82,6 +95,7 @@ PARTS = {
     "ssh": ssh.PARTS,
     "everyday": everyday.PARTS,
     "directories": directories.PARTS,
+    "datasets": datasets.PARTS,
     "delta": delta.PARTS,
     "compression": compression.PARTS,
     "fleet": tuple(fleet.PARTS),

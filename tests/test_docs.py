@@ -94,8 +94,9 @@ def test_documented_limits_are_valid_settings() -> None:
     assert load_settings({}, {}, example, "config.toml")["transfer.upload_rate"] == 100 * 2**20
 
 
-def test_weights_guide_quotes_examples_verbatim() -> None:
-    guide = (ROOT / "docs/how-to/distribute-weights.md").read_text()
+@pytest.mark.parametrize("name", ["distribute-weights", "datasets-and-checkpoints"])
+def test_guide_quotes_examples_verbatim(name: str) -> None:
+    guide = (ROOT / f"docs/how-to/{name}.md").read_text()
     examples = "".join(path.read_text() for path in (ROOT / "docs/examples").glob("*.py"))
     quotes = re.findall(r"```python\n(.+?)```", guide, re.DOTALL)
     assert quotes

@@ -14,24 +14,42 @@ import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.distributed.fsdp import fully_shard
 
-RUN_URL = "gossipcache://run-7"
+from gossipcache import Cache
+from gossipcache.errors import FolderUnavailable
+
+RUN = "run-7"
 
 # With a single copy, each rank's shard would be lost with its machine.
 fsspec.config.conf["gossipcache"] = {"copies": 2}
 
 
 def save_checkpoint(model: torch.nn.Module, optimizer: torch.optim.Optimizer, step: int) -> None:
-    dcp.save(build_state(model, optimizer), checkpoint_id=f"{RUN_URL}/{step}")
+    dcp.save(build_state(model, optimizer), checkpoint_id=f"gossipcache://{RUN}/{step}")
+
+
+def find_newest_whole_step(cache: Cache) -> int:
+    """Return the last step whose checkpoint is finished and can be read, or 0."""
+    # Rank 0 writes .metadata after all shards, so an interrupted save does not have one.
+    names = [entry.name for entry in cache.list(f"{RUN}/") if entry.name.endswith("/.metadata")]
+    for step in sorted((int(name.split("/")[-2]) for name in names), reverse=True):
+        try:
+            cache.stat(f"{RUN}/{step}/")
+        except FolderUnavailable as error:
+            print(f"skipping step {step}: {error.message}", file=sys.stderr)
+        else:
+            return step
+    return 0
 
 
 def restore_checkpoint(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> int:
-    """Load the latest complete checkpoint and return its step, or 0 if there is none."""
-    # Rank 0 writes .metadata after all shards, so an interrupted save does not have one.
-    paths = fsspec.filesystem("gossipcache").glob(f"{RUN_URL}/*/.metadata")
-    step = max((int(path.split("/")[-2]) for path in paths), default=0)
+    """Load the newest whole checkpoint and return its step, or 0 if there is none."""
+    # One rank decides, because a machine may return between the questions of two.
+    steps = [find_newest_whole_step(Cache()) if dist.get_rank() == 0 else 0]
+    dist.broadcast_object_list(steps)
+    (step,) = steps
     if step:
         state = build_state(model, optimizer)
-        dcp.load(state, checkpoint_id=f"{RUN_URL}/{step}")
+        dcp.load(state, checkpoint_id=f"gossipcache://{RUN}/{step}")
         set_state_dict(
             model, optimizer, model_state_dict=state["model"], optim_state_dict=state["optimizer"]
         )

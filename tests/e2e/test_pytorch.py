@@ -1,4 +1,4 @@
-"""Run the PyTorch examples of docs/how-to/distribute-weights.md against real nodes.
+"""Run the PyTorch examples of the guides against real nodes.
 
 Run them with `make weights`. Each test prints a transcript, and compares it with the guide's.
 Every test run collects this module, so it imports PyTorch only when one of its tests runs.
@@ -7,6 +7,7 @@ Every test run collects this module, so it imports PyTorch only when one of its 
 from __future__ import annotations
 
 import io
+import random
 import re
 import socket
 from collections.abc import Callable, Iterator
@@ -16,12 +17,16 @@ from pathlib import Path
 import pytest
 
 from gossipcache import Cache
+from gossipcache.errors import NoSpace
 from tests.e2e.cluster import Cluster, Node, create_cluster
 from tests.e2e.example_process import ExampleProcess
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "docs/examples"
-GUIDE = ROOT / "docs/how-to/distribute-weights.md"
+GUIDES = [
+    ROOT / "docs/how-to/distribute-weights.md",
+    ROOT / "docs/how-to/datasets-and-checkpoints.md",
+]
 DOWNLOAD_RATE = "60MB/s"
 """Loopback is so fast that a node would rather download everything than apply a patch."""
 PROMPT = "The capital of France is"
@@ -40,7 +45,7 @@ pytestmark = [
 ]
 
 
-@pytest.fixture(scope="module", autouse=True)
+@pytest.fixture(scope="module")
 def configured_libraries() -> None:
     import torch
     import transformers
@@ -63,7 +68,8 @@ class Transcript:
         self._add(f"{program:<9} {text}")
 
     def assert_matches_guide(self) -> None:
-        blocks = re.findall(r"```text\n(.*?)\n```", GUIDE.read_text(), re.DOTALL)
+        guides = "".join(path.read_text() for path in GUIDES)
+        blocks = re.findall(r"```text\n(.*?)\n```", guides, re.DOTALL)
         assert mask_variable_text("\n".join(self._lines)) in map(mask_variable_text, blocks)
 
     def _add(self, line: str) -> None:
@@ -89,6 +95,7 @@ def stack(cluster: Cluster) -> Iterator[ExitStack]:
         yield created
 
 
+@pytest.mark.usefixtures("configured_libraries")
 def test_workers_match_trainer_after_kill_late_join_and_rollback(
     cluster: Cluster, stack: ExitStack
 ) -> None:
@@ -207,3 +214,18 @@ def test_checkpoint_restores_exactly_when_node_has_died(cluster: Cluster, stack:
     assert restored == [line.replace("saved", "restored") for line in saved]
     assert saved[0] != saved[1], "the ranks have different shards"
     transcript.assert_matches_guide()
+
+
+@pytest.mark.parametrize("interface", ["read_many", "fsspec"])
+def test_loader_reads_dataset_that_no_node_can_hold(tmp_path, interface):
+    (tmp_path / "images").mkdir()
+    for number in range(240):
+        (tmp_path / f"images/{number}").write_bytes(random.Random(number).randbytes(50_000))
+    settings = {"GOSSIPCACHE_STORE_QUOTA_BYTES": "8MiB"}
+    with create_cluster(tmp_path / "nodes", settings) as cluster, ExitStack() as stack:
+        nodes = cluster.start(2)
+        assert nodes[0].run("import", tmp_path / "images").returncode == NoSpace.exit_code
+        assert nodes[0].run("import", "--spread", tmp_path / "images").returncode == 0
+        command = EXAMPLES / "loader.py", "images/", interface
+        for loader in [ExampleProcess(stack, "loader", node, *command) for node in nodes]:
+            assert loader.read_line().startswith("read 240 files of 12000000 bytes")

@@ -1,0 +1,121 @@
+"""Time the commands on a folder of many files, and a loader on a dataset that no machine can hold.
+
+Four nodes run on loopback. The part `epochs` needs PyTorch, which `make weights` installs.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from statistics import mean, median
+
+from bench.measure import MIB
+from bench.report import BenchmarkParams, Figure, Report
+from gossipcache.testing import LocalNode, cluster
+
+PARTS = ("commands", "epochs")
+NODE_COUNT = 4
+FILE_COUNTS = (10, 10_000)
+SMALL_FILE_BYTES = 4000
+QUOTA_BYTES = 64 * MIB
+QUOTAS_PER_DATASET = 3
+SAMPLE_BYTES = 100_000
+MAX_IMBALANCE = 1.25
+LOADER = Path(__file__).parents[1] / "docs/examples/loader.py"
+
+
+def measure_datasets(job: BenchmarkParams) -> Report:
+    """Time the commands on folders, and the epochs of a loader on a spread dataset."""
+    parts = job.parts or PARTS
+    figures: list[Figure] = []
+    if "commands" in parts:
+        for count in FILE_COUNTS:
+            figures += _measure_commands(job, count)
+    if "epochs" in parts:
+        count = QUOTAS_PER_DATASET * QUOTA_BYTES // SAMPLE_BYTES
+        source = _write_files(job.directory / "samples", count, SAMPLE_BYTES)
+        for interface in ("read_many", "fsspec"):
+            figures += _measure_epochs(source, count, interface)
+    return Report(figures)
+
+
+def _write_files(directory: Path, count: int, size: int) -> Path:
+    directory.mkdir()
+    for number in range(count):
+        (directory / f"{number:05}").write_bytes(os.urandom(size))
+    return directory
+
+
+def _measure_commands(job: BenchmarkParams, count: int) -> list[Figure]:
+    source = _write_files(job.directory / f"files-{count}", count, SMALL_FILE_BYTES)
+    times: dict[str, list[float]] = {}
+    for run in range(job.runs):
+        for label, seconds in _time_commands(source, job.directory / f"output-{count}-{run}"):
+            job.log(f"{count:6} files  {label:<24} {seconds:.2f} s")
+            times.setdefault(label, []).append(seconds)
+    return [Figure(f"{count:,} files: {label}", median(runs), "s") for label, runs in times.items()]
+
+
+def _time_commands(source: Path, output: Path) -> Iterator[tuple[str, float]]:
+    """Run each form once, on a new cluster. Each that downloads has a node of its own."""
+    with cluster(NODE_COUNT) as (importer, exporter, getter, target):
+        spread = ("import", "--spread", "-i", "data", source)
+        yield "import --spread", _time_command(importer, *spread)
+        yield "the same, up to date", _time_command(importer, *spread)
+        yield "stat", _time_command(exporter, "stat", "data/")
+        yield "export", _time_command(exporter, "export", "data/", output)
+        yield "export, up to date", _time_command(exporter, "export", "data/", output)
+        for label in ("Cache.get", "Cache.get, up to date"):
+            started_at = time.monotonic()
+            getter.get("data/")
+            yield label, time.monotonic() - started_at
+        yield "push", _time_command(importer, "push", "data/", "--to", target.status().node.name)
+        yield "cp", _time_command(importer, "cp", "data/", "copy/")
+        yield "mv", _time_command(importer, "mv", "copy/", "moved/")
+
+
+def _time_command(node: LocalNode, *arguments: str | Path) -> float:
+    command = [sys.executable, "-m", "gossipcache", "--home", node.home, "--quiet", *arguments]
+    started_at = time.monotonic()
+    subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
+    return time.monotonic() - started_at
+
+
+def _measure_epochs(source: Path, count: int, interface: str) -> Iterator[Figure]:
+    """Spread a dataset, and have every node read all of it twice, at the same time."""
+    with cluster(NODE_COUNT, {"store.quota_bytes": QUOTA_BYTES}) as nodes:
+        nodes[0].import_file(source, "data", spread=True)
+        kept = [sum(row.size for row in node.usage("data/").rows) for node in nodes]
+        name = f"{interface}: fullest machine"
+        yield Figure(name, max(kept) / mean(kept), "times the mean", at_most=MAX_IMBALANCE)
+        for epoch in (1, 2):
+            received_before = _count_received_bytes(nodes)
+            with ThreadPoolExecutor(NODE_COUNT) as pool:
+                seconds = max(pool.map(lambda node: _run_loader(node, interface, count), nodes))
+            moved_bytes = _count_received_bytes(nodes) - received_before
+            read_count = NODE_COUNT * count
+            name = f"{interface}, epoch {epoch}"
+            yield Figure(name, read_count / seconds, "files/s")
+            yield Figure(f"{name}: hits", 100 - 100 * moved_bytes / read_count / SAMPLE_BYTES, "%")
+            yield Figure(f"{name}: moved", moved_bytes / MIB, "MiB")
+
+
+def _run_loader(node: LocalNode, interface: str, count: int) -> float:
+    """Return the time of one epoch, without the import of PyTorch."""
+    environment = os.environ | {"GOSSIPCACHE_HOME": str(node.home)}
+    command = [sys.executable, LOADER, "data/", interface]
+    output = subprocess.check_output(command, env=environment, text=True)
+    match = re.fullmatch(rf"read {count} files of {count * SAMPLE_BYTES} bytes in (.+) s\n", output)
+    assert match is not None, output
+    return float(match[1])
+
+
+def _count_received_bytes(nodes: Sequence[LocalNode]) -> int:
+    counters = [node.status().node.metrics for node in nodes]
+    return sum(item["received_bytes_piece"] + item["received_bytes_inline"] for item in counters)
