@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from gossipcache.errors import InternalError, NotFound, UnsupportedVersion, UsageError
-from gossipcache.requests import Request, StatRequest
+from gossipcache.requests import ListRequest, Request, StatRequest
 from tests.cli.conftest import RunCli
 from tests.embedded import EmbeddedDaemon
 
@@ -69,6 +69,5 @@ def test_usage_error_names_other_build_only_when_node_is_outdated(
 def test_unknown_path_names_other_build_when_node_has_no_code_for_it(run, daemon, monkeypatch):
     monkeypatch.setattr("gossipcache.client.transport.api.is_outdated", lambda _home: True)
     assert run("--json", "cp", "missing", "copy").error["code"] == NotFound.code
-    refusal = NotFound("no such path: /v1/entries", "see the control API reference")
-    monkeypatch.setattr(StatRequest, "from_parameters", Mock(side_effect=refusal))
-    assert run("--json", "stat", "model").error["code"] == UnsupportedVersion.code
+    monkeypatch.setattr(ListRequest, "from_parameters", Mock(side_effect=NotFound("no such path")))
+    assert run("--json", "ls").error["code"] == UnsupportedVersion.code

@@ -41,6 +41,7 @@ from gossipcache.errors import (
     GossipcacheError,
     Interrupted,
     NodeUnreachable,
+    NotFound,
     NotPermitted,
     QuorumLost,
     TimedOut,
@@ -322,7 +323,7 @@ class ControlClient:
                 try:
                     outcome = decode_result(type(entries[line.entry][0]), line.get_result())
                 except GossipcacheError as error:
-                    outcome = self._explain_refusal(error)
+                    outcome = self._explain_refusal(entries[line.entry][0], error)
                 yield line.entry, outcome, b"".join(response.iter_bytes(line.bytes or 0))
                 line = response.read_line()
             line.get_result()
@@ -427,18 +428,20 @@ class ControlClient:
             except GossipcacheError as error:
                 dispensable = parameters.keys() & request.dispensable
                 if not (dispensable and error.code in (UnknownRequest.code, UsageError.code)):
-                    raise self._explain_refusal(error) from error.__cause__
+                    raise self._explain_refusal(request, error) from error.__cause__
                 for name in dispensable:
                     del parameters[name]
 
-    def _explain_refusal(self, error: GossipcacheError) -> GossipcacheError:
+    def _explain_refusal(self, request: Request[Any], error: GossipcacheError) -> GossipcacheError:
         """Name the cause if the node does not know a `Request`, as one of our build would."""
         if error.code in (UnknownRequest.code, UnknownPath.code):
             return make_other_build_error(error.message)
-        # A node that predates these codes calls an unknown parameter a usage error.
-        # It gives an unknown path the code of a missing entry, but the hint of `UnknownPath`.
-        may_be_unknown = error.code == UsageError.code or error.hint == UnknownPath.default_hint
-        if may_be_unknown and is_outdated(self.home):
+        # A node that predates these codes uses the general ones. If the request names an entry, we
+        # must take "not found" for an answer about that.
+        general_codes = [UsageError.code]
+        if "{name}" not in request.route:
+            general_codes.append(NotFound.code)
+        if error.code in general_codes and is_outdated(self.home):
             return make_other_build_error(error.message)
         return error
 
