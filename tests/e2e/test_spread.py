@@ -160,6 +160,17 @@ def test_file_whose_name_is_invalid_is_named(importer, tmp_path):
     assert not importer.list("data")
 
 
+def test_second_run_restores_the_share_of_a_machine_that_has_just_died(tmp_path):
+    files = make_dataset(tmp_path / "data", 12, 1000)
+    time.sleep(SETTLE_S)
+    with cluster(3) as nodes:
+        nodes[0].import_file(tmp_path / "data", spread=True)
+        assert count_kept_bytes(nodes[2])
+        nodes[2].kill()
+        nodes[0].import_file(tmp_path / "data", spread=True)
+        assert nodes[1].stat("data/").files == len(files)
+
+
 def test_write_through_memory_map_is_noticed(importer, tmp_path):
     (name,) = make_dataset(tmp_path / "data", 1, 4096)
     with open(tmp_path / "data" / name, "r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:

@@ -51,6 +51,7 @@ from gossipcache.requests import (
     MAX_BATCHED_FILE_BYTES,
     ImportRequest,
     MachinesRequest,
+    ProbeRequest,
 )
 from gossipcache.system.disk import OsDisk
 
@@ -156,7 +157,10 @@ def _check_readable(directory: PurePath, files: Iterable[SpreadFile]) -> None:
 
 
 def _list_entries(client: ControlClient, folder: str, tag: str) -> dict[str, ClusterEntry]:
-    """Return the entries in `folder`. Raises `Conflict` if its name is that of a directory."""
+    """Return the entries in `folder`, with their reachable holders.
+
+    Raises `Conflict` if its name is that of a directory.
+    """
     name = folder.removesuffix("/")
     listed = [entry for entry in client.list_cluster_tasks(name).entries if entry.tag == tag]
     if any(entry.name == name and entry.kind == "tree" for entry in listed):
@@ -164,7 +168,16 @@ def _list_entries(client: ControlClient, folder: str, tag: str) -> dict[str, Clu
             f"cannot spread files under {folder!r}: {name!r} was imported as one directory",
             f"choose another name, or run {format_command('delete', name, tag=tag)} first",
         )
-    return {entry.name: entry for entry in listed if entry.name.startswith(folder)}
+    entries = [entry for entry in listed if entry.name.startswith(folder)]
+    # A holder that has just died is listed until gossip has noticed.
+    holders = sorted({holder.node for entry in entries for holder in entry.holders})
+    unreachable = client.send(ProbeRequest(tuple(holders))).unreachable if holders else ()
+    return {entry.name: _omit_holders(entry, unreachable) for entry in entries}
+
+
+def _omit_holders(entry: ClusterEntry, nodes: Sequence[str]) -> ClusterEntry:
+    holders = tuple(holder for holder in entry.holders if holder.node not in nodes)
+    return replace(entry, holders=holders, copies=entry.copies - len(entry.holders) + len(holders))
 
 
 def _find_leftovers(
