@@ -109,7 +109,7 @@ def _measure_epochs(source: Path, count: int, interface: str) -> Iterator[Figure
 def _run_loader(node: LocalNode, interface: str, count: int) -> float:
     """Return the time of one epoch, without the import of PyTorch."""
     environment = os.environ | {"GOSSIPCACHE_HOME": str(node.home)}
-    command = [sys.executable, LOADER, "data/", interface]
+    command = [sys.executable, str(LOADER), "data/", interface]
     output = subprocess.check_output(command, env=environment, text=True)
     match = re.fullmatch(rf"read {count} files of {count * SAMPLE_BYTES} bytes in (.+) s\n", output)
     assert match is not None, output

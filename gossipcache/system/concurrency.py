@@ -141,6 +141,13 @@ async def map_concurrent(
     return [results[index] for index in range(len(items))]
 
 
+async def try_each(
+    items: Sequence[T], run: Callable[[T], Awaitable[R]], *, limit: int
+) -> list[R | GossipcacheError]:
+    """Like `map_concurrent`, but return each `GossipcacheError` in place of its result."""
+    return await map_concurrent(items, lambda item: result_or_error(lambda: run(item)), limit=limit)
+
+
 async def result_or_error(work: Callable[[], Awaitable[T]]) -> T | GossipcacheError:
     """Run `work` and return its result. Return a `GossipcacheError` instead of raising it.
 
