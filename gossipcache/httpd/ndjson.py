@@ -91,16 +91,17 @@ class BatchResultWriter:
             nursery.start_soon(self._write_lines)
             await operation(self.report)
             nursery.cancel_scope.cancel()
-        await self._flush()
+        await self.flush()
 
     async def _write_lines(self) -> None:
         while True:
             await self._wakeup.wait()
             self._wakeup = trio.Event()
             with trio.CancelScope(shield=True):
-                await self._flush()
+                await self.flush()
 
-    async def _flush(self) -> None:
+    async def flush(self) -> None:
+        """Write the outcomes that are queued."""
         ready, self._pending = self._pending, []
         await self._write(b"".join(ready))
 

@@ -266,6 +266,16 @@ class Node:
                 return result
             return replace(result, unpinned=await self.services.pins.discard(request.task.task_id))
 
+    async def delete_many(
+        self, requests: Sequence[DeleteRequest], timeout_s: float
+    ) -> list[DeleteResult | GossipcacheError]:
+        """Run a batch of deletions; see `Deleter.delete_many`."""
+        started_at = trio.current_time()
+        outcomes = await self.services.deleter.delete_many(requests, timeout_s)
+        for outcome in outcomes:
+            record_command_metrics(self.metrics, "delete", started_at, outcome)
+        return [self.name_offline_machines(outcome) for outcome in outcomes]
+
     async def open_export(
         self,
         request: FetchRequest,

@@ -189,6 +189,23 @@ async def run_with_background(
     return result
 
 
+async def run_with_grace(work: Callable[[], Awaitable[None]], grace_s: float) -> None:
+    """Run `work`, which a cancellation reaches only after `grace_s` seconds."""
+    scope = trio.CancelScope(shield=True)
+
+    async def pass_on_cancellation() -> None:
+        try:
+            await trio.sleep_forever()
+        finally:
+            shorten_deadline(scope, grace_s)
+
+    async def run_shielded() -> None:
+        with scope:
+            await work()
+
+    await run_with_background(pass_on_cancellation, run_shielded)
+
+
 def leaf_exceptions(error: BaseException) -> list[BaseException]:
     """Flatten nested exception groups, depth first.
 

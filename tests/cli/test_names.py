@@ -25,7 +25,7 @@ from gossipcache.errors import (
 from gossipcache.home.directory import Home
 from gossipcache.model.ids import INTERNAL_PREFIX
 from gossipcache.model.results import ClusterTasks, NamedNode
-from gossipcache.requests import DeleteRequest, ImportRequest
+from gossipcache.requests import ImportRequest
 from gossipcache.testing import LocalNode, cluster
 from tests.cli.conftest import FakeTerminal, RunCli
 from tests.embedded import EmbeddedDaemon
@@ -219,16 +219,19 @@ def test_delete_prefix_keeps_entry_when_replaced_after_listing(
 def test_delete_prefix_reports_each_entry_when_some_fail(
     run: RunCli, publisher: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    send, refusal = ControlClient.send, NotPermitted("refused")
+    run_batch, refusal = ControlClient.run_batch, NotPermitted("refused")
 
-    def refuse_one(client: ControlClient, request: Any, *args: Any) -> Any:
-        if isinstance(request, DeleteRequest) and request.task.cid == "some/a":
-            raise refusal
-        return send(client, request, *args)
+    def refuse_one(client: ControlClient, batch: Any, entries: Any) -> Any:
+        for position, entry in enumerate(entries):
+            if entry[0].task.cid == "some/a":
+                yield position, refusal, b""
+            else:
+                ((_, outcome, content),) = run_batch(client, batch, [entry])
+                yield position, outcome, content
 
     for name in ("some/a", "some/b"):
         publisher.import_bytes(b"data", name)
-    monkeypatch.setattr(ControlClient, "send", refuse_one)
+    monkeypatch.setattr(ControlClient, "run_batch", refuse_one)
     with pytest.raises(PartialFailure) as caught:
         publisher.delete_prefix("some/")
     assert caught.value.failures == {("some/a", ""): refusal}

@@ -47,6 +47,7 @@ USER_ROUTES = {
     "POST /v1/pushes",
     "POST /v1/reads",
     "POST /v1/deletions",
+    "POST /v1/tombstones",
     "POST /v1/imports",
     "POST /v1/lookup",
     "POST /v1/entries",

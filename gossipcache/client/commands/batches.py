@@ -180,8 +180,15 @@ def run_remaining(
             results[index] = error
 
     run_concurrently(client, run, [n for n in range(len(requests)) if n not in results])
+    return list_outcomes(results, len(requests))
+
+
+def list_outcomes(
+    results: Mapping[int, R | GossipcacheError], count: int
+) -> list[R | GossipcacheError]:
+    """Return the results in order. Those that are missing were not started before the deadline."""
     not_reached = TimedOut("cannot start on the file: no time is left", LONGER_TIMEOUT_HINT)
-    return [results.get(index, not_reached) for index in range(len(requests))]
+    return [results.get(index, not_reached) for index in range(count)]
 
 
 def run_until_failure(client: ControlClient, items: Sequence[T], work: Callable[[T], R]) -> list[R]:

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from collections.abc import Sequence
 
 from gossipcache.client.checkouts.cache import CheckoutCache
-from gossipcache.client.commands.batches import run_remaining
+from gossipcache.client.commands.batches import (
+    list_outcomes,
+    pack_batches,
+    run_concurrently,
+    run_remaining,
+)
 from gossipcache.client.commands.folder_listing import require_complete
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import (
@@ -17,9 +22,10 @@ from gossipcache.errors import (
     from_code,
 )
 from gossipcache.model.ids import is_sha256_cid
-from gossipcache.model.results import ClusterEntry, PrefixDeleteResult
+from gossipcache.model.results import ClusterEntry, DeleteResult, PrefixDeleteResult
 from gossipcache.requests import (
     MAX_BATCH_ENTRIES,
+    BatchDeleteRequest,
     ConfirmDeletionRequest,
     DeleteRequest,
     ResolveRequest,
@@ -68,26 +74,10 @@ def run_deletion(
 
     The holders confirm only at the end, because one that is asleep could use up the deadline.
     """
-
-    def delete(task: ClusterEntry) -> list[str]:
-        """Delete a task, and return the nodes that have yet to drop their copies."""
-        query, others = TaskQuery(task.name, task.tag), []
-        # A condition needs a quorum. Without one, we can only look again just before we delete.
-        version = None if plan.degraded else task.version
-        request = DeleteRequest(query, timeout_s=timeout_s, record_version=version, no_wait=True)
-        with suppress(EntryNotFound):  # Another client, such as another rank, was faster.
-            if plan.degraded and client.send(ResolveRequest(query)).digest != task.digest:
-                raise Conflict(f"cannot delete {task.name!r}: it was replaced")
-            outcome = client.send(request)
-            if outcome.record_copies:  # No other node applies a provisional deletion.
-                others = [copy.node for copy in outcome.copies if not copy.dropped]
-        checkouts.remove_task(query)
-        return others
-
     deleted, kept = list[ClusterEntry](), list(plan.kept)
     errors: dict[tuple[str, str], GossipcacheError] = {}
     holders: set[str] = set()
-    outcomes = run_remaining(client, plan.deleted, {}, delete)
+    outcomes = _delete_listed(client, plan, checkouts, timeout_s)
     for task, outcome in zip(plan.deleted, outcomes, strict=True):
         if isinstance(outcome, Conflict):  # It was written to after we listed it.
             kept.append(task)
@@ -111,6 +101,66 @@ def run_deletion(
     if result.deleted:
         return result, PartialFailure(message, first.hint, failures=errors, result=result)
     return result, from_code(first.code, message, first.hint)
+
+
+def _delete_listed(
+    client: ControlClient, plan: PrefixDeleteResult, checkouts: CheckoutCache, timeout_s: float
+) -> list[list[str] | GossipcacheError]:
+    """Delete the tasks, and return for each the nodes that have yet to drop their copies."""
+    tasks = plan.deleted
+    outcomes: dict[int, list[str] | GossipcacheError] = {}
+
+    def settle(task: ClusterEntry, outcome: DeleteResult | GossipcacheError) -> list[str]:
+        others = []
+        if isinstance(outcome, DeleteResult):
+            if outcome.record_copies:  # No other node applies a provisional deletion.
+                others = [copy.node for copy in outcome.copies if not copy.dropped]
+        elif not isinstance(outcome, EntryNotFound):  # Another client, such as a rank, was faster.
+            raise outcome
+        checkouts.remove_task(TaskQuery(task.name, task.tag))
+        return others
+
+    def delete_batch(indexes: list[int]) -> None:
+        replies = _send_batch(client, [tasks[index] for index in indexes], timeout_s)
+        for index, reply in zip(indexes, replies, strict=True):
+            try:
+                outcomes[index] = settle(tasks[index], reply)
+            except GossipcacheError as error:
+                outcomes[index] = error
+
+    def delete_without_quorum(task: ClusterEntry) -> list[str]:
+        # A condition needs a quorum. Without one, we can only look again just before we delete.
+        query = TaskQuery(task.name, task.tag)
+        try:
+            if client.send(ResolveRequest(query)).digest != task.digest:
+                raise Conflict(f"cannot delete {task.name!r}: it was replaced")
+            result = client.send(DeleteRequest(query, timeout_s=timeout_s, no_wait=True))
+        except EntryNotFound as error:
+            return settle(task, error)
+        return settle(task, result)
+
+    if plan.degraded:
+        return run_remaining(client, tasks, {}, delete_without_quorum)
+    # The names of a batch share its timeout, so batches must not compete for the node.
+    run_concurrently(client, delete_batch, pack_batches(range(len(tasks)), lambda _: 0), limit=1)
+    return list_outcomes(outcomes, len(tasks))
+
+
+def _send_batch(
+    client: ControlClient, tasks: Sequence[ClusterEntry], timeout_s: float
+) -> list[DeleteResult | GossipcacheError]:
+    """Delete the listed version of each task, and return the outcomes in order."""
+    entries = [
+        (DeleteRequest(TaskQuery(task.name, task.tag), record_version=task.version), None)
+        for task in tasks
+    ]
+    replies: dict[int, DeleteResult | GossipcacheError] = {}
+    try:
+        lines = client.run_batch(BatchDeleteRequest(timeout_s), entries)
+        replies.update((position, outcome) for position, outcome, _ in lines)
+    except GossipcacheError as error:
+        return [replies.get(position, error) for position in range(len(tasks))]
+    return [replies[position] for position in range(len(tasks))]
 
 
 def _confirm(

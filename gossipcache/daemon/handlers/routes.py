@@ -84,6 +84,7 @@ _ROUTES: tuple[tuple[type[Request[Any]], Callable[[ApiCall, Any], object]], ...]
     requests.BatchFetchRequest.handled_by(exports.fetch_batch),
     requests.BatchReadRequest.handled_by(reads.read_batch),
     requests.BatchCopyRequest.handled_by(tasks.copy_batch),
+    requests.BatchDeleteRequest.handled_by(tasks.delete_batch),
     requests.BatchPushRequest.handled_by(tasks.push_task),
     # One task
     requests.ImportRequest.handled_by(imports.import_task),

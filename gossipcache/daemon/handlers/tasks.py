@@ -12,6 +12,7 @@ from gossipcache import requests
 from gossipcache.daemon.handlers.call import ApiCall
 from gossipcache.daemon.handlers.progress_stream import finish_with_result, stream_operation
 from gossipcache.daemon.handlers.request_body import read_batch_requests
+from gossipcache.errors import UsageError
 from gossipcache.httpd.ndjson import NDJSON_HEADER, BatchResultWriter, encode_line
 from gossipcache.model import results
 from gossipcache.model.ids import is_listed
@@ -90,6 +91,23 @@ async def copy_batch(call: ApiCall, _request: requests.BatchCopyRequest) -> None
     await exchange.start_response(200, [NDJSON_HEADER], is_ndjson=True)
     writer = BatchResultWriter(exchange.write)
     await writer.run(partial(call.node.copy_many, copies))
+    await finish_with_result(exchange, {"entries": writer.count, "failed": writer.failed})
+
+
+async def delete_batch(call: ApiCall, request: requests.BatchDeleteRequest) -> None:
+    exchange = call.exchange
+    deletions = await read_batch_requests(exchange, requests.DeleteRequest)
+    if any(item.local or item.record_version is None for item in deletions):
+        raise UsageError("invalid batch: an entry has 'local', or lacks 'record_version'")
+    if len({item.task.task_id for item in deletions}) < len(deletions):
+        raise UsageError("invalid batch: it has a name twice")
+    # The response starts only afterwards, because its headers have the warnings.
+    outcomes = await call.node.delete_many(deletions, request.timeout_s)
+    await exchange.start_response(200, [NDJSON_HEADER], is_ndjson=True)
+    writer = BatchResultWriter(exchange.write)
+    for index, outcome in enumerate(outcomes):
+        writer.report(index, outcome)
+    await writer.flush()
     await finish_with_result(exchange, {"entries": writer.count, "failed": writer.failed})
 
 

@@ -130,6 +130,14 @@ class ManifestWrite:
 
 
 @dataclass(frozen=True)
+class TombstoneWrite:
+    """A deletion. With `version`, it takes effect only if the record is still at that version."""
+
+    tombstone: SignedTombstone
+    version: int | None = None
+
+
+@dataclass(frozen=True)
 class PublishResult:
     """The outcome of a successful write."""
 
@@ -568,40 +576,57 @@ class RecordClient:
             )
             for write in writes
         ]
-        is_batch = len(writes) > 1
+
+        async def write_alone(at: int, is_retry: bool) -> PublishResult:
+            return await self._publish_with_retries(writes[at], changes[at], deadline, is_retry)
+
+        manifests = [write.manifest for write in writes]
+        return await self._write_many(manifests, changes, changes, write_alone, deadline)
+
+    async def _write_many(
+        self,
+        subjects: Sequence[SignedManifest],
+        changes: Sequence[RecordChange],
+        retries: Sequence[RecordChange],
+        write_alone: Callable[[int, bool], Awaitable[PublishResult]],
+        deadline: float,
+    ) -> list[PublishResult | GossipcacheError]:
+        """Commit changes of distinct tasks in few messages, and return the outcome of each.
+
+        `retries` are the same changes, for a message that is sent again. `write_alone` gets the
+        position of each change that no batch has settled, and whether it has been attempted.
+        """
+        is_batch = len(changes) > 1
         outcomes: dict[int, PublishResult | GossipcacheError] = {}
 
         async def write_batch(positions: Sequence[int]) -> None:
-            batch = tuple(changes[at] for at in positions)
+            request = WriteRecordsRequest(changes=tuple(changes[at] for at in positions))
+            retry_request = WriteRecordsRequest(changes=tuple(retries[at] for at in positions))
             try:
                 response = await self._send_hedged(
-                    WriteRecordsRequest(changes=batch), WriteRecordsResponse, deadline
+                    request, WriteRecordsResponse, deadline, retry_request
                 )
             except GossipcacheError as error:
                 outcomes.update(dict.fromkeys(positions, error))
                 return
             for at, result in zip(positions, response.results, strict=False):
                 if not result.code:
-                    outcomes[at] = _build_publish_result(
-                        writes[at].manifest, result, response.epoch
-                    )
+                    outcomes[at] = _build_publish_result(subjects[at], result, response.epoch)
                     continue
                 refusal = from_code(result.code, result.message)
                 if not (isinstance(refusal, StaleVersion) or _is_transient(refusal)):
                     outcomes[at] = refusal
 
         async def write_one(at: int) -> None:
-            work = partial(self._publish_with_retries, writes[at], changes[at], deadline, is_batch)
-            outcomes[at] = await result_or_error(work)
+            outcomes[at] = await result_or_error(partial(write_alone, at, is_batch))
 
+        everything = range(len(changes))
         if is_batch:
-            batches = split_into_messages(
-                range(len(writes)), lambda at: writes[at].manifest.signed.encoded_size_bound
-            )
+            batches = split_into_messages(everything, lambda at: _estimate_change_size(changes[at]))
             await for_each_concurrent(batches, write_batch, limit=MAX_CONCURRENT_WRITES)
-        remaining = [at for at in range(len(writes)) if at not in outcomes]
+        remaining = [at for at in everything if at not in outcomes]
         await for_each_concurrent(remaining, write_one, limit=MAX_CONCURRENT_WRITES)
-        return [outcomes[at] for at in range(len(writes))]
+        return [outcomes[at] for at in everything]
 
     async def _publish_with_retries(
         self, write: ManifestWrite, change: RecordChange, deadline: float, is_retry: bool
@@ -636,26 +661,40 @@ class RecordClient:
         )
 
     async def delete(
-        self, tombstone: SignedTombstone, timeout_s: float, version: int | None = None
-    ) -> int:
-        """Write a tombstone, and return the minimum number of schedulers that store it.
+        self, writes: Sequence[TombstoneWrite], timeout_s: float
+    ) -> list[int | GossipcacheError]:
+        """Write the tombstones of distinct tasks, and return the outcome of each.
 
-        Raises:
+        That is the minimum number of schedulers that store it, or one of these errors:
             Conflict: The content was replaced, or the record is no longer at `version`.
             NotPermitted: The cluster policy forbids the deletion.
             QuorumLost: The record is degraded. An earlier attempt may still take effect.
             TimedOut: The outcome is unknown, and the write may still take effect.
         """
-        condition = Unconditional() if version is None else IfVersion(version)
-        await self._write_change(
-            tombstone.manifest,
-            timeout_s,
-            manifest=tombstone.manifest.signed,
-            tombstone=tombstone.signed,
-            condition=condition,
-            seen=tombstone.manifest.manifest.generation,
+        deadline = trio.current_time() + timeout_s
+        deleted = [write.tombstone.manifest for write in writes]
+        changes = [self._build_deletion(write) for write in writes]
+        # Many renewals may have followed `seen`. That puts only a retry in doubt.
+        first_attempts = [replace(change, seen=None) for change in changes]
+
+        async def write_alone(at: int, is_retry: bool) -> PublishResult:
+            return await self._commit(deleted[at], changes[at], deadline, is_retry=is_retry)
+
+        outcomes = await self._write_many(deleted, first_attempts, changes, write_alone, deadline)
+        return [
+            outcome if isinstance(outcome, GossipcacheError) else self.write_quorum
+            for outcome in outcomes
+        ]
+
+    def _build_deletion(self, write: TombstoneWrite) -> RecordChange:
+        deleted = write.tombstone.manifest
+        return self._build_change(
+            deleted.task_id,
+            manifest=deleted.signed,
+            tombstone=write.tombstone.signed,
+            condition=Unconditional() if write.version is None else IfVersion(write.version),
+            seen=deleted.manifest.generation,
         )
-        return self.write_quorum
 
     async def replay(
         self,
@@ -703,10 +742,22 @@ class RecordClient:
     ) -> TaskRecord:
         """Commit a `RecordChange` with `fields` that concerns `subject`, and return the record."""
         change = self._build_change(subject.task_id, **fields)
-        result = await self._write_with_retries(subject, change, trio.current_time() + timeout_s)
+        result = await self._commit(subject, change, trio.current_time() + timeout_s)
+        return result.record
+
+    async def _commit(
+        self,
+        subject: SignedManifest,
+        change: RecordChange,
+        deadline: float,
+        *,
+        is_retry: bool = False,
+    ) -> PublishResult:
+        """Commit a change that cannot be signed again for a newer record."""
+        result = await self._write_with_retries(subject, change, deadline, is_retry=is_retry)
         if isinstance(result, _StaleRecord):
             raise StaleVersion("cannot write the record: it has changed meanwhile")
-        return result.record
+        return result
 
     async def _write_with_retries(
         self,
@@ -870,6 +921,10 @@ def _build_offer(record: TaskRecord) -> RecordOffer:
 def _estimate_offer_size(offer: RecordOffer) -> int:
     statements = offer.manifest, offer.renewal, offer.tombstone
     return sum(item.encoded_size_bound for item in statements if item)
+
+
+def _estimate_change_size(change: RecordChange) -> int:
+    return sum(item.encoded_size_bound for item in (change.manifest, change.tombstone) if item)
 
 
 def _hide_expired(read: ReachableRead, now_s: float) -> ReachableRead:
