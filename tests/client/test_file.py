@@ -27,6 +27,7 @@ from gossipcache.client.library.file import MAX_READAHEAD_BYTES, WRITE_BUFFER_BY
 from gossipcache.errors import IntegrityError, Interrupted, NoSpace, UsageError
 from gossipcache.home.directory import Home
 from gossipcache.node.commands.read import TaskReader
+from gossipcache.protocol.messages.transfer import MAX_INLINE_BLOB_BYTES
 from gossipcache.requests import ImportRequest
 from tests.embedded import EmbeddedDaemon
 from tests.node.harness import claim_digest
@@ -487,3 +488,20 @@ def test_sparse_reader_reads_everything_when_file_exceeds_quota(daemon: Embedded
     with peer.cache.open("x", whole=False) as file:
         assert b"".join(iter(lambda: file.read(2**20), b"")) == data
     assert 0 < peer.node.services.catalog.used_bytes <= quota_bytes
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_full", [False, True])
+def test_sparse_reader_fetches_small_file_once_without_download(
+    daemon: EmbeddedDaemon, is_full: bool
+) -> None:
+    data = os.urandom(MAX_INLINE_BLOB_BYTES)
+    peer = daemon.add_peer()
+    if is_full:
+        peer.node.services.store.quota.limit_bytes = len(data) // 2
+    daemon.put("x", data)
+    with peer.cache.open("x", whole=False) as file:
+        assert peer.node.metrics.value("inline_received_bytes") == len(data)
+        assert file.read() == data
+    assert peer.node.metrics.value("inline_received_bytes") == len(data)
+    assert daemon.node.metrics.value("piece_sent_bytes") == 0

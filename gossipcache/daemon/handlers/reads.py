@@ -85,12 +85,11 @@ async def _send_content(call: ApiCall, request: requests.ContentRequest) -> None
     exchange, task = call.exchange, request.task
     if request.resumable:
         exchange.mark_resumable()
-    needs_no_content = request.only_if_cached or exchange.request.method == "HEAD"
     async with call.node.open_reader(
         task,
         path=request.path,
         prefetch=not request.sparse,
-        is_probe=request.sparse and needs_no_content,
+        is_probe=request.sparse and exchange.request.method == "HEAD",
         outlasts_outage=request.outlasts_outage,
         local=request.local,
         timeout_s=request.timeout_s,
