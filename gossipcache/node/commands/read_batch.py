@@ -3,7 +3,8 @@
 The names are taken a slice at a time. Each slice goes through three steps, and each step leaves to
 the next what it cannot do:
 
-1. Small entries are resolved and fetched together.
+1. Small entries are resolved and fetched together. Those that come in parts follow, a few at a
+   time.
 2. The paths inside directories are resolved together, and read directory by directory.
 3. The rest is read one by one. That also finds the right error for each failure.
 
@@ -35,12 +36,14 @@ from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
 from gossipcache.node.commands.export import Exporter
 from gossipcache.node.commands.read import ReaderFactory, TaskReader
 from gossipcache.node.commands.stat import Inspector
+from gossipcache.node.fetch.inline_parts import MAX_WINDOW_PARTS
 from gossipcache.node.fetch.member_fetch import is_small_member
 from gossipcache.node.names.indexes import select_blob
-from gossipcache.node.names.resolver import Resolver, get_inner_path, list_candidates
+from gossipcache.node.names.resolver import Resolution, Resolver, get_inner_path, list_candidates
+from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.tar import TaskByteRange
-from gossipcache.requests import MAX_BATCHED_FILE_BYTES, FetchRequest, TaskQuery
+from gossipcache.requests import MAX_BATCHED_FILE_BYTES, TaskQuery
 from gossipcache.system.concurrency import for_each_concurrent
 from gossipcache.system.filesystem import Buffer
 
@@ -116,7 +119,15 @@ class _Batch:
 
     async def read_slice(self, positions: range) -> None:
         self._pending = dict.fromkeys(positions)
-        await self._read_small_entries()
+        # The last step needs some time too, because it can say whom a read is waiting for.
+        deadline = trio.current_time() + self._remaining_s / 2
+        offered = await self._read_small_entries(deadline)
+        await for_each_concurrent(
+            list(offered),
+            # A resolution keeps its content, so we let go of each one.
+            lambda position: self._read_offered(position, offered.pop(position), deadline),
+            limit=MAX_WINDOW_PARTS,
+        )
         members = await self._group_by_directory()
         await for_each_concurrent(
             members.items(), lambda item: self._read_directory(*item), limit=MAX_CONCURRENT_READS
@@ -144,17 +155,33 @@ class _Batch:
                     chunks, size_bytes = [], 0
         await self._send(chunks)
 
-    async def _read_small_entries(self) -> None:
-        is_member = self.services.resolver.is_in_known_directory
+    async def _read_small_entries(self, deadline: float) -> dict[int, Resolution]:
+        """Deliver the entries that need no further request, and return those offered in parts."""
+        resolver = self.services.resolver
+        is_member = resolver.is_in_known_directory
         positions = [item for item in self._pending if not is_member(self.queries[item])]
         if not positions:
-            return
-        found = {}
-        # The last step needs some time too, because it can say whom a read is waiting for.
-        with suppress(GossipcacheError), trio.move_on_after(self._remaining_s / 2):
-            fetches = [FetchRequest(self.queries[position]) for position in positions]
-            found = await self.services.exporter.export_inline(fetches, may_bypass=True)
-        await self._send_files((positions[index], data) for index, (data, _) in found.items())
+            return {}
+        resolutions, found = {}, {}
+        with suppress(GossipcacheError), trio.move_on_at(deadline):
+            queries = [self.queries[position] for position in positions]
+            resolved = await resolver.resolve_many(queries, fetch_inline=True)
+            resolutions = dict(zip(positions, resolved, strict=True))
+            found = await self.services.exporter.read_resolved(resolutions)
+        await self._send_files((position, data) for position, (data, _) in found.items())
+        return {
+            position: item
+            for position, item in resolutions.items()
+            if item.part_source is not None and not item.is_stale and position not in found
+        }
+
+    async def _read_offered(self, position: int, resolution: Resolution, deadline: float) -> None:
+        services, found = self.services, {}
+        with suppress(GossipcacheError, OSError), trio.move_on_at(deadline):
+            async with services.inspector.guard_read(resolution.query, is_needed=self.fails_fast):
+                await services.resolver.prefetcher.fetch_parts(resolution, ProgressTracker())
+            found = await services.exporter.read_resolved({position: resolution})
+        await self._send_files((position, data) for data, _ in found.values())
 
     async def _group_by_directory(self) -> dict[TaskId, list[int]]:
         paths = {}

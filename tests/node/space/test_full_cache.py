@@ -9,9 +9,14 @@ import pytest
 import trio
 
 from gossipcache.errors import IntegrityError, ProtocolError
-from gossipcache.protocol.messages.transfer import InlinePartResponse, InlineRangesRequest
+from gossipcache.protocol.messages.transfer import (
+    InlinePartRequest,
+    InlinePartResponse,
+    InlineRangesRequest,
+)
 from gossipcache.requests import ImportRequest
 from tests.node.fetch.test_fetch import import_directory
+from tests.node.fetch.test_inline_parts import DEFAULT_PIECES, PHOTO_BYTES
 from tests.node.harness import (
     PIECE_BYTES,
     SimCluster,
@@ -224,6 +229,24 @@ def test_small_files_are_downloaded_when_holder_fails_to_send_them(read, respond
             assert await read(world, names) == [files[name] for name in names]
 
     run_in_cluster(test, nodes=2)
+
+
+@pytest.mark.parametrize("is_corrupt", [False, True])
+def test_batch_past_store_downloads_only_files_with_corrupt_parts(is_corrupt: bool) -> None:
+    async def respond(target, request, send):
+        return await (respond_with_wrong_bytes(target, request, send) if is_corrupt else send())
+
+    async def test(world: SimCluster) -> None:
+        files = await publish(world, "a", 20, PHOTO_BYTES)
+        await fill_with_import(world)
+        with intercept_requests(world, "n1", InlinePartRequest, respond):
+            assert await read_many(world, list(files)) == list(files.values())
+        size = len(files) * PHOTO_BYTES
+        metrics = world.node("n1").metrics
+        assert metrics.value("inline_received_bytes") == (0 if is_corrupt else size)
+        assert bool(world.node("n0").metrics.value("piece_sent_bytes")) == is_corrupt
+
+    run_in_cluster(test, nodes=2, transfer=DEFAULT_PIECES)
 
 
 def test_full_caches_all_store_new_file_and_so_can_share_it() -> None:
