@@ -103,7 +103,6 @@ def _stat_folder(options: GlobalOptions, folder: Folder, request: StatRequest) -
     epilog=format_examples(
         "export models/weights.bin",
         "export model /srv/ --delete --dry-run",
-        "export model/config.json -",
         "export run-7/step-900/ checkpoint",
         "export model --hosts gpu2,gpu3 --include '*.json'",
         "export dataset - | tar x",
@@ -126,10 +125,10 @@ def export_command(
     hosts: tuple[str, ...],
     **flags: Any,
 ) -> None:
-    """Download a file or directory from the cache.
+    """Download a file, directory or folder from the cache.
 
-    NAME may continue with a path inside a directory, or be a folder, which ends with a slash. PATH
-    defaults to the last component of NAME. If PATH ends with a slash, the output is saved in it.
+    NAME may continue with a path inside a directory. PATH defaults to the last component of NAME.
+    If PATH ends with a slash, the output is saved inside it.
     """
     if target == "":
         raise click.UsageError("invalid output path: ''")

@@ -55,7 +55,7 @@ def test_members_describes_machine_as_status_does(run: RunCli, daemon: EmbeddedD
     def find_row(command: str) -> list[str]:
         return next(row.split() for row in run(command).out.splitlines() if row.startswith("peer"))
 
-    name, address, state = find_row("status")
+    name, address, state, *_cache = find_row("status")
     assert find_row("members")[:3] == [name, address, state]
     assert state == "online"
 
