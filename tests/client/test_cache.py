@@ -651,7 +651,8 @@ def test_listings_hide_internal_tasks_and_index_members(
     (visible,) = cache.list(local=True)
     internal = replace(visible, name=f"{INTERNAL_PREFIX}upload")
     member = replace(visible, name="member", retention="indexed")
-    monkeypatch.setattr(daemon.node, "list_tasks", lambda _prefix: (internal, member, visible))
+    maintenance = daemon.node.services.maintenance
+    monkeypatch.setattr(maintenance, "list_tasks", lambda _prefix: (internal, member, visible))
     assert cache.list(local=True) == (visible,)
 
 
