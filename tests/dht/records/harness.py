@@ -11,7 +11,12 @@ from typing import Any
 import trio
 
 from gossipcache.auth.trust import LOOPBACK_CLUSTER
-from gossipcache.dht.records.client import ManifestWrite, PublishResult, RecordClient
+from gossipcache.dht.records.client import (
+    ManifestWrite,
+    PublishResult,
+    RecordClient,
+    TombstoneWrite,
+)
 from gossipcache.dht.records.reconfiguration import SchedulerView
 from gossipcache.dht.records.server import RecordDependencies, RecordServer
 from gossipcache.dht.records.task_record import NO_RECORD, TaskRecord
@@ -173,7 +178,14 @@ class Node:
         assert record is not None
         assert record.manifest is not None
         tombstone = make_signed_tombstone(record.manifest, signer=self.identity)
-        return await self.service.delete(tombstone, timeout_s=10.0)
+        return await self.write_tombstone(tombstone, 10.0)
+
+    async def write_tombstone(self, tombstone, timeout_s, version=None):
+        """Write a batch of one, and raise its error."""
+        (outcome,) = await self.service.delete([TombstoneWrite(tombstone, version)], timeout_s)
+        if isinstance(outcome, GossipcacheError):
+            raise outcome
+        return outcome
 
     async def replay(self, signed: SignedManifest, disproves: SignedManifest | None = None) -> bool:
         """Replay a manifest, and return whether it is current afterwards."""

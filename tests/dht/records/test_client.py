@@ -110,7 +110,7 @@ async def test_retried_write_succeeds_when_history_is_full(
         cluster.board.silence(first)
         if action == "delete":
             tombstone = make_signed_tombstone(signed, signer=peer.identity)
-            await peer.service.delete(tombstone, timeout_s=10.0)
+            await peer.write_tombstone(tombstone, 10.0)
             assert await peer.read("model") is None
         else:
             renewed = renew_manifest(signed, None, 2, peer.identity)

@@ -262,10 +262,10 @@ async def test_conditional_delete_fails_after_concurrent_renewal(autojump_clock:
         await two.service.renew(again, 5.0)
         tombstone = make_signed_tombstone(current, signer=one.identity)
         with pytest.raises(Conflict, match="modified"):
-            await one.service.delete(tombstone, 5.0, seen)
+            await one.write_tombstone(tombstone, 5.0, seen)
         renewed = (await one.service.read(layer.task_id, timeout_s=5.0)).record
         assert renewed is not None
-        await one.service.delete(tombstone, 5.0, renewed.version)
+        await one.write_tombstone(tombstone, 5.0, renewed.version)
         assert await one.read("layer") is None
 
 
