@@ -410,7 +410,7 @@ async def test_renew_and_delete_raise_conflict_after_replacement(
         new = await two.publish("model", "other", condition=Unconditional())
         stone = make_signed_tombstone(old, signer=one.identity)
         with pytest.raises(Conflict, match="replaced"):
-            await one.service.delete(stone, 5.0)
+            await one.write_tombstone(stone, 5.0)
         with pytest.raises(Conflict, match="replaced"):
             await one.service.renew(renew_manifest(old, None, 2, one.identity), 5.0)
         assert await one.read("model") == new.manifest.digest
@@ -418,5 +418,5 @@ async def test_renew_and_delete_raise_conflict_after_replacement(
         forged = make_signed_tombstone(new, signer=one.identity)
         signed = replace_struct(forged.signed, signature=bytes(64))
         with pytest.raises(IntegrityError):
-            await one.service.delete(replace(forged, signed=signed), 5.0)
+            await one.write_tombstone(replace(forged, signed=signed), 5.0)
         assert cluster.invalid_signatures == {one.node_id: 1}
