@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import QuorumLost, TimedOut, UsageError
-from gossipcache.model.results import ClusterEntry, ClusterTasks
+from gossipcache.model.results import ClusterEntry, ClusterTasks, HolderProbe
 from gossipcache.model.warnings import OFFLINE_CAUSE
-from gossipcache.requests import TaskQuery
+from gossipcache.requests import ProbeRequest, TaskQuery
 
 
 class Folder(Struct, frozen=True):
@@ -69,6 +71,19 @@ def list_folder(client: ControlClient, task: TaskQuery) -> Folder:
         raise QuorumLost(f"cannot list {task.cid!r}: {OFFLINE_CAUSE}")
     entries = (entry for entry in require_complete(listing, task.cid) if entry.tag == task.tag)
     return Folder(task, tuple(entries), listing.degraded)
+
+
+def probe_holders(client: ControlClient, entries: Iterable[ClusterEntry]) -> HolderProbe:
+    """Probe each holder once. One that has just died is listed until gossip has noticed."""
+    nodes = sorted({holder.node for entry in entries for holder in entry.holders})
+    return client.send(ProbeRequest(tuple(nodes)))
+
+
+def omit_unreachable(entry: ClusterEntry, probe: HolderProbe) -> ClusterEntry:
+    """Return `entry` without its unreachable holders. Those beyond the first eight still count."""
+    holders = tuple(holder for holder in entry.holders if holder.node not in probe.unreachable)
+    unreachable_count = len(entry.holders) - len(holders)
+    return replace(entry, holders=holders, copies=entry.copies - unreachable_count)
 
 
 def check_unconstrained(task: TaskQuery) -> None:

@@ -5,7 +5,6 @@ A blob that is too large for one response is only offered; see `inline_parts`.
 
 from __future__ import annotations
 
-import hashlib
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import aclosing
@@ -14,7 +13,6 @@ from functools import partial
 from itertools import islice
 
 import trio
-from blake3 import blake3
 
 from gossipcache.dht.membership.service import MembershipService
 from gossipcache.dht.records.client import RecordClient
@@ -29,6 +27,7 @@ from gossipcache.node.fetch.inline_parts import (
     PartSource,
 )
 from gossipcache.node.members import Members
+from gossipcache.protocol.digests import has_digest
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.records import MAX_TASKS_PER_MESSAGE
 from gossipcache.protocol.messages.transfer import (
@@ -211,10 +210,8 @@ class InlineFetcher:
         manifest, data = signed.manifest, entry.data
         if data is None or entry.blob_id != signed.blob_id:
             return None
-        scheme = manifest.digest.partition(":")[0]
-        hasher = hashlib.sha256(data) if scheme == "sha256" else blake3(data)
         tree = match_content(manifest.blob, data)
-        if tree is None or f"{scheme}:{hasher.hexdigest()}" != manifest.digest:
+        if tree is None or not has_digest(data, manifest.digest):
             self.metrics.inline_files_rejected.inc()
             return None
         self.metrics.inline_received_bytes.inc(len(data))

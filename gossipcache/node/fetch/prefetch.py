@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -112,9 +112,7 @@ class Prefetcher:
             tracker.done_bytes = reference.size
 
     async def _store(self, selections: list[Selection]) -> list[Selection]:
-        fetched = [
-            (item.reference, item.inline) for item in selections if item.reference and item.inline
-        ]
+        fetched = list_fetched(selections)
         policy = self.space.bypass_policy
         misses = [Miss(reference, reference.size, reference.size) for reference, _ in fetched]
         bypassing = await policy.choose_bypassing(misses)
@@ -132,6 +130,16 @@ class Prefetcher:
             blobs = [inline.blob for _, inline in fetched]
             with suppress(NoSpace):
                 await self.fetcher.store_small_blobs(references, blobs, Priority.CACHE)
+
+
+def list_fetched(selections: Iterable[Selection]) -> list[tuple[Reference, InlineContent]]:
+    """Return the content that has been prefetched, each with its reference."""
+    fetched = []
+    for selection in selections:
+        reference, content = selection.reference, selection.inline
+        if reference is not None and content is not None:
+            fetched.append((reference, content))
+    return fetched
 
 
 async def _collect(search: InlineSearch, wanted: Sequence[Selection], wait_s: float) -> None:

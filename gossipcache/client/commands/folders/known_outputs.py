@@ -6,7 +6,6 @@ its own stat cache for the large ones.
 
 from __future__ import annotations
 
-import hashlib
 import os
 import time
 from collections.abc import Sequence
@@ -21,6 +20,7 @@ from gossipcache.files.stat_cache import CLOCK_TICK_NS
 from gossipcache.files.stat_cache_files import StatCacheFile
 from gossipcache.home.directory import Home
 from gossipcache.model.results import ClusterEntry
+from gossipcache.protocol.digests import has_digest
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.filesystem import DiskFile
 
@@ -58,9 +58,7 @@ class KnownOutputs:
 
         def read(file: DiskFile) -> bytes | None:
             data = file.read_at(0, entry.size + 1)
-            scheme, _, digest = entry.digest.partition(":")
-            hasher = hashlib.sha256(data) if scheme == "sha256" else blake3(data)
-            return _derive_id(entry) if hasher.hexdigest() == digest else None
+            return _derive_id(entry) if has_digest(data, entry.digest) else None
 
         with closing(self._disk.open(self._root / member.path, "read")) as file:
             self._known.identify(os.fsencode(member.path), file, file.stat(), read)

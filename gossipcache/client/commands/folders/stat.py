@@ -5,14 +5,19 @@ from __future__ import annotations
 import math
 
 from gossipcache.client.checkouts.cache import look_up_tasks
-from gossipcache.client.commands.folder_listing import Folder, list_folder
+from gossipcache.client.commands.folder_listing import (
+    Folder,
+    list_folder,
+    omit_unreachable,
+    probe_holders,
+)
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.client.transport.deadline import Deadline
 from gossipcache.errors import EntryNotFound, FolderUnavailable
 from gossipcache.model.hints import format_command
 from gossipcache.model.results import ClusterEntry, HolderProbe, LocalCopy, StatResult
 from gossipcache.model.units import format_count, format_truncated_list
-from gossipcache.requests import ProbeRequest, StatRequest
+from gossipcache.requests import StatRequest
 
 RELIST_INTERVAL_S = 0.5
 
@@ -29,7 +34,7 @@ def stat_folder(client: ControlClient, folder: Folder, request: StatRequest) -> 
         return _describe(folder, dict.fromkeys(folder.files, 1), cached=folder.files)
     patience = Deadline(min(client.deadline.remaining_s, request.timeout_s or math.inf))
     while True:
-        probe = _probe_holders(client, folder)
+        probe = probe_holders(client, folder.files)
         # A scheduler that has just taken over a record knows no holders until they announce
         # themselves.
         may_change = not probe.is_settled and any(
@@ -61,14 +66,8 @@ def check_cached(client: ControlClient, folder: Folder) -> None:
         )
 
 
-def _probe_holders(client: ControlClient, folder: Folder) -> HolderProbe:
-    nodes = sorted({holder.node for entry in folder.files for holder in entry.holders})
-    return client.send(ProbeRequest(tuple(nodes)))
-
-
 def _count_reachable_copies(entry: ClusterEntry, probe: HolderProbe) -> int:
-    """As for a single entry, the holders beyond the first eight are assumed to be reachable."""
-    count = entry.copies - sum(holder.node in probe.unreachable for holder in entry.holders)
+    count = omit_unreachable(entry, probe).copies
     if entry.kind == "file" and not entry.size:  # Its record is all that a reader needs.
         return max(count, 1)
     return count

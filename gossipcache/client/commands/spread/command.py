@@ -23,6 +23,7 @@ from gossipcache.client.commands.batches import (
     pack_batches,
     run_concurrently,
 )
+from gossipcache.client.commands.folder_listing import omit_unreachable, probe_holders
 from gossipcache.client.commands.import_.sources import ImportSource
 from gossipcache.client.commands.import_.spread_plan import plan_spread
 from gossipcache.client.commands.spread.files import ImportedFiles, SpreadFile, list_files
@@ -51,7 +52,6 @@ from gossipcache.requests import (
     MAX_BATCHED_FILE_BYTES,
     ImportRequest,
     MachinesRequest,
-    ProbeRequest,
 )
 from gossipcache.system.disk import OsDisk
 
@@ -169,15 +169,10 @@ def _list_entries(client: ControlClient, folder: str, tag: str) -> dict[str, Clu
             f"choose another name, or run {format_command('delete', name, tag=tag)} first",
         )
     entries = [entry for entry in listed if entry.name.startswith(folder)]
-    # A holder that has just died is listed until gossip has noticed.
-    holders = sorted({holder.node for entry in entries for holder in entry.holders})
-    unreachable = client.send(ProbeRequest(tuple(holders))).unreachable if holders else ()
-    return {entry.name: _omit_holders(entry, unreachable) for entry in entries}
-
-
-def _omit_holders(entry: ClusterEntry, nodes: Sequence[str]) -> ClusterEntry:
-    holders = tuple(holder for holder in entry.holders if holder.node not in nodes)
-    return replace(entry, holders=holders, copies=entry.copies - len(entry.holders) + len(holders))
+    if not entries:
+        return {}
+    probe = probe_holders(client, entries)
+    return {entry.name: omit_unreachable(entry, probe) for entry in entries}
 
 
 def _find_leftovers(
