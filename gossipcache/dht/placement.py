@@ -81,7 +81,8 @@ class BoundedPlacement:
         """
         ranked = sorted(self._machines, key=lambda item: _hash_node(key, _get_node_id(item)))
         chosen = [item for item in ranked if item.id in holders][:count]
-        candidates = [item for item in ranked if item not in chosen and self._fits(item, size)]
+        others = (item for item in ranked if item not in chosen)
+        candidates = [item for item in others if self._fits(item, size)]
         while candidates and len(chosen) < count:
             copies_by_zone = Counter(item.zone for item in chosen)
             fewest = min(copies_by_zone[item.zone] for item in candidates)

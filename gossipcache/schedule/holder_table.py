@@ -388,7 +388,9 @@ class HolderTable:
             missing_count = current.manifest.copies - len(counted)
             if missing_count:
                 repairer = self._choose_repairer(current, copies)
-        if current is not None and _must_last(current.manifest) and (missing_count or not copies):
+        must_last = current is not None and _must_last(current.manifest)
+        lacks_copies = missing_count > 0 or not copies
+        if must_last and lacks_copies:
             self.shortages.suspect(task_id, has_copy=bool(copies))
         else:
             self.shortages.clear(task_id)

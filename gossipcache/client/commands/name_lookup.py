@@ -108,8 +108,12 @@ def explain_miss(connect: Connect, task: TaskQuery, error: GossipcacheError) -> 
         return
     error.message += f", but names that start with {prefix!r} exist"
     error.hint = f"for that folder, use {shlex.quote(prefix)} as the name"
-    if task.tag not in tags:
-        error.hint += f", with `tag={tags[0]!r}`" if tags[0] else ", and omit the tag"
+    if task.tag in tags:
+        return
+    if "" in tags:
+        error.hint += ", and omit the tag"
+    else:
+        error.hint += f", with `tag={tags[0]!r}`"
 
 
 def list_folder_tags(connect: Connect, name: str) -> list[str]:

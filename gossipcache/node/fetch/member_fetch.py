@@ -70,10 +70,16 @@ class MemberFetcher:
 
     def _choose_holder(self, holders: Sequence[NodeId]) -> NodeId | None:
         membership, is_slow = self.inline.membership, self.inline.transport.round_trips.is_slow
+
+        def rank(node: NodeId) -> tuple[bool, bool]:
+            """Put our own zone first, and within a zone the nodes that are not slow."""
+            return membership.zone_of(node) != membership.me.zone, is_slow(node)
+
         alive = list(filter(membership.is_alive, holders))
-        nearby = [node for node in alive if membership.zone_of(node) == membership.me.zone] or alive
-        fast = [node for node in nearby if not is_slow(node)] or nearby
-        return self.inline.env.rng.choice(fast) if fast else None
+        if not alive:
+            return None
+        best_rank = min(map(rank, alive))
+        return self.inline.env.rng.choice([node for node in alive if rank(node) == best_rank])
 
     async def _fetch_from(
         self, holder: NodeId, blob_id: BlobId, members: Sequence[TaskByteRange]

@@ -63,7 +63,8 @@ def copy_folder(
     if request.move:
         _delete_sources(client, folder, checkouts)
     warnings = [warning for result in results for warning in result.warnings]
-    others = [name for name, entry in existing.items() if not (name in names or is_marker(entry))]
+    existing_files = (name for name, entry in existing.items() if not is_marker(entry))
+    others = [name for name in existing_files if name not in names]
     if others and not request.move:  # Those of a move may be from its first attempt.
         warnings.append(f"{target.display_name} also has {format_truncated_list(others)}")
     return ImportResult(
@@ -105,9 +106,8 @@ def _check_not_entry(client: ControlClient, target: TaskQuery) -> None:
 def _check_no_conflicts(
     names: _NewNames, existing: dict[str, ClusterEntry], *, may_replace: bool
 ) -> None:
-    differing = [
-        name for name in names if name in existing and existing[name].digest != names[name].digest
-    ]
+    taken = (name for name in names if name in existing)
+    differing = [name for name in taken if existing[name].digest != names[name].digest]
     if differing and not may_replace:
         raise Conflict(
             f"cannot replace {format_truncated_list(differing)}: the content differs",

@@ -131,17 +131,22 @@ class _FolderUpdate:
         request, members = self._request, self._layout.members
         self._check_root()
         new_directories = [path for path in self._layout.directories if not self._has_dir(path)]
-        is_there = {member: self._has_member(member) for member in members}
+        present, missing = [], []
+        for member in members:
+            if self._has_member(member):
+                present.append(member)
+            else:
+                missing.append(member)
         known = KnownOutputs(self._client.home, self._root)
         kept = set()
         if not (request.checksum or request.sync):
-            kept = set(filter(known.is_up_to_date, filter(is_there.get, members)))
+            kept = set(filter(known.is_up_to_date, present))
         for member in kept:
             self._add_result(member, _describe_file(member, action=None))
         try:
             # Without `overwrite`, this finds the conflicts before any file is added.
-            self._export([member for member in members if is_there[member] and member not in kept])
-            self._add([member for member in members if not is_there[member]], new_directories)
+            self._export([member for member in present if member not in kept])
+            self._add(missing, new_directories)
         finally:
             if not (request.dry_run or request.sync):
                 known.record([item for item in self._results.keys() - kept if is_small(item.entry)])
