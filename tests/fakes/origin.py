@@ -26,6 +26,7 @@ class OriginRequest:
     path: str
     query: str
     headers: Mapping[str, str]
+    body: bytes = b""
 
 
 @dataclass
@@ -87,7 +88,8 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         origin, (path, _, query) = self.server, self.path.partition("?")
         headers = {name.lower(): text for name, text in self.headers.items()}
-        request = OriginRequest(self.command, unquote(path), query, headers)
+        body = self.rfile.read(int(headers.get("content-length", 0)))
+        request = OriginRequest(self.command, unquote(path), query, headers, body)
         if origin.is_down:
             self._send(OriginResponse(503))
             return
@@ -101,11 +103,7 @@ class _Handler(BaseHTTPRequestHandler):
             else:
                 self._send(response)
 
-    do_HEAD = do_GET  # noqa: N815
-
-    def do_POST(self) -> None:
-        self.rfile.read(int(self.headers["content-length"]))
-        self.do_GET()
+    do_HEAD = do_POST = do_GET  # noqa: N815
 
     def _send_file(self, response: OriginResponse) -> None:
         origin, data = self.server, response.body
@@ -138,7 +136,8 @@ class _Handler(BaseHTTPRequestHandler):
     def _send_head(self, response: OriginResponse) -> None:
         self.send_response(response.status)
         for name, text in {"content-length": str(len(response.body)), **response.headers}.items():
-            self.send_header(name, text)
+            if text:  # An empty value omits the header.
+                self.send_header(name, text)
         self.end_headers()
 
     def log_message(self, format: str, *args: object) -> None:  # noqa: A002

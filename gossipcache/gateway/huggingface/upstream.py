@@ -11,7 +11,7 @@ from urllib.parse import quote
 import msgspec
 import trio
 
-from gossipcache.errors import GossipcacheError, NotFound, NotPermitted, RateLimited, UsageError
+from gossipcache.errors import GossipcacheError, NotFound, NotPermitted, RateLimited
 from gossipcache.gateway.huggingface.commits import (
     MAIN_BRANCH,
     Commit,
@@ -24,7 +24,8 @@ from gossipcache.gateway.huggingface.commits import (
     is_commit_id,
     validate_repo_path,
 )
-from gossipcache.gateway.mirror.origin import OriginAuth, OriginClient, RequestBlocked
+from gossipcache.gateway.mirror.auth import OriginAuth, read_credentials_file
+from gossipcache.gateway.mirror.origin import OriginClient, OriginReason, RequestBlocked
 from gossipcache.httpd.exchange import parse_uint
 from gossipcache.model.fields import JsonObject
 from gossipcache.model.ids import is_hex_digest
@@ -55,13 +56,16 @@ class _TreeEntry(msgspec.Struct):
 class _HubAuth(OriginAuth):
     """A Hub token, or none. One that has expired must not keep us from public repositories."""
 
+    # The other refusals tell a caller what its token lacks.
+    renewal_statuses = frozenset((401,))
+
     def __init__(self, token: str) -> None:
         super().__init__(token and f"Bearer {token}")
 
-    async def accept_challenge(self, response: httpx2.Response) -> bool:
-        had_token = bool(self.authorization)
-        self.authorization = ""
-        return had_token
+    async def renew(self, response: httpx2.Response, body: bytes) -> None:
+        if self.authorization:
+            self.authorization = ""
+            self.generation += 1
 
 
 class UpstreamHub(OriginClient):
@@ -76,12 +80,8 @@ class UpstreamHub(OriginClient):
         """Return the caller's token, or else the node's, for a request about public content."""
         if token or self._token_file is None:
             return token
-        try:
-            return (await trio.Path(self._token_file).read_text("latin-1")).strip()
-        except OSError as error:
-            raise UsageError(
-                f"cannot read gateway.hub_token_file: {error}", "create it with 'hf auth login'"
-            ) from error
+        setting = "gateway.hub_token_file"
+        return (await read_credentials_file(self._token_file, setting, "hf auth login")).strip()
 
     async def has_repository(self, repository: Repository, token: str) -> bool:
         """Return whether the upstream has a repository with this name that the caller can see."""
@@ -233,14 +233,17 @@ class UpstreamHub(OriginClient):
             return False
         return _is_reported_public(about)
 
-    def translate_rejection(self, response: httpx2.Response, message: str) -> GossipcacheError:
-        status, code = response.status_code, response.headers.get("x-error-code", "")
-        reason = response.headers.get("x-error-message")
-        if reason:
-            message = f"{message}: {reason}"
+    def parse_reason(self, response: httpx2.Response, body: bytes) -> OriginReason:
+        headers = response.headers
+        return OriginReason(headers.get("x-error-code", ""), headers.get("x-error-message", ""))
+
+    def translate_rejection(
+        self, response: httpx2.Response, reason: OriginReason, message: str
+    ) -> GossipcacheError:
+        status, code = response.status_code, reason.code
         if code == "GatedRepo":
             return HubAccessDenied(message, "request access, and set HF_TOKEN to your Hub token")
-        if status == 403 and not (code or reason):
+        if status == 403 and not (code or reason.message):
             return RequestBlocked(message)
         if status in (401, 404):
             known = {str(each): each for each in get_args(HubErrorCode)}

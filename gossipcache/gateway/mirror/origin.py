@@ -5,17 +5,20 @@ Credentials are sent to the origin only, and redirects cannot lead into a privat
 
 from __future__ import annotations
 
+import re
 import ssl
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping
-from contextlib import aclosing, asynccontextmanager, contextmanager
+from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
 from types import MappingProxyType
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from urllib.parse import unquote, urlsplit
 
 import msgspec
 import trio
 
 from gossipcache.errors import GossipcacheError, NodeUnreachable, RateLimited, UsageError
+from gossipcache.gateway.mirror.auth import ANONYMOUS, OriginAuth
 from gossipcache.gateway.mirror.redirects import check_redirect
 from gossipcache.httpd.exchange import decode_json, parse_uint
 from gossipcache.model.backoff import Backoff
@@ -37,6 +40,9 @@ CHUNK_BYTES = 2**20
 CHUNK_TIMEOUT_S = 0.05
 """A slow download yields smaller chunks, at this interval."""
 MAX_DOCUMENT_BYTES = 64 * 2**20
+MAX_ERROR_BYTES = 64 * 1024
+ERROR_BODY_TIMEOUT_S = 2.0
+MAX_REASON_CHARS = 500
 NO_HEADERS: Mapping[str, str] = MappingProxyType({})
 
 T = TypeVar("T")
@@ -48,22 +54,11 @@ class RequestBlocked(NodeUnreachable):
     default_hint = "try again later, or check your proxy"
 
 
-class OriginAuth:
-    """A value for the Authorization header. An empty one is not sent."""
+class OriginReason(NamedTuple):
+    """An origin's own account of an error. What it has not given is empty."""
 
-    def __init__(self, authorization: str = "") -> None:
-        self.authorization = authorization
-
-    async def build_headers(self, request: httpx2.Request) -> Mapping[str, str]:
-        """Return the headers that authenticate `request`."""
-        return {"authorization": self.authorization} if self.authorization else {}
-
-    async def accept_challenge(self, response: httpx2.Response) -> bool:
-        """Handle a 401 response, and return whether to send the request again."""
-        return False
-
-
-ANONYMOUS = OriginAuth()
+    code: str = ""
+    message: str = ""
 
 
 class OriginClient(ABC):
@@ -100,7 +95,13 @@ class OriginClient(ABC):
             await trio.sleep_forever()
 
     @abstractmethod
-    def translate_rejection(self, response: httpx2.Response, message: str) -> GossipcacheError:
+    def parse_reason(self, response: httpx2.Response, body: bytes) -> OriginReason:
+        """Return what an error response says. Its body may be cut short, or a proxy's."""
+
+    @abstractmethod
+    def translate_rejection(
+        self, response: httpx2.Response, reason: OriginReason, message: str
+    ) -> GossipcacheError:
         """Return the error for a status from 400 to 499, other than 408 and 429."""
 
     @asynccontextmanager
@@ -118,28 +119,73 @@ class OriginClient(ABC):
 
         Args:
             path: A percent-encoded path with its query, or a URL that the origin has named. The
-                credentials are sent only to the server of the first request.
+                credentials and `content` are sent only to the server of the first request.
             stay_on_origin: Whether to provide a redirect to another server instead of following it.
 
         Raises:
             NotPermitted: The origin has named a server that we must not connect to.
         """
+        request = self._follow_redirects(
+            method, path, auth, headers, content=content, stay_on_origin=stay_on_origin
+        )
+        async with request as (response, error_body):
+            if not (response.is_success or response.has_redirect_location):
+                raise self._translate_status(response, error_body, path)
+            yield response
+
+    async def fetch_headers(
+        self, path: str, auth: OriginAuth, headers: Mapping[str, str]
+    ) -> httpx2.Headers:
+        """Return the headers of a file, with HEAD if the origin allows it.
+
+        A refused HEAD is repeated as a GET, whose body is not read. Some origins refuse only HEAD,
+        such as ECR Public, and the others give their reason only in a body.
+        """
+        async with self._follow_redirects("HEAD", path, auth, headers) as (response, _):
+            if response.is_success:
+                return response.headers
+            if response.status_code not in (400, 401, 403, 405, 501):
+                raise self._translate_status(response, b"", path)
+        async with self.open("GET", path, auth, headers) as response:
+            return response.headers
+
+    async def fetch_size(self, path: str, auth: OriginAuth, headers: Mapping[str, str]) -> int:
+        """Return the size of a file with GET. Without a Content-Length, this downloads the file."""
+        async with self.open("GET", path, auth, headers) as response:
+            size = parse_uint(response.headers.get("content-length"))
+            if size is not None:
+                return size
+            async with aclosing(_iter_body(response)) as chunks:
+                return sum([len(chunk) async for chunk in chunks])
+
+    @asynccontextmanager
+    async def _follow_redirects(
+        self,
+        method: str,
+        path: str,
+        auth: OriginAuth,
+        headers: Mapping[str, str],
+        *,
+        content: bytes = b"",
+        stay_on_origin: bool = False,
+    ) -> AsyncIterator[tuple[httpx2.Response, bytes]]:
+        """Provide the last response, whatever its status, and its body if it is an error."""
         import httpx2
 
         try:
             first = url = httpx2.URL(self.address).join(path)
             for _ in range(MAX_REDIRECTS):
                 await check_redirect(httpx2.URL(self.address), url, self._setting)
-                hop_auth = auth if _is_same_server(url, first) else ANONYMOUS
-                response = await self._send(method, url, hop_auth, headers, content)
+                if _is_same_server(url, first):
+                    response, error_body = await self._send(method, url, auth, headers, content)
+                else:
+                    response, error_body = await self._send(method, url, ANONYMOUS, headers, b"")
                 async with aclosing(response):
                     if response.has_redirect_location:
                         url = url.join(response.headers["location"])
                         if not stay_on_origin or _is_same_server(url, first):
                             continue
-                    elif not response.is_success:
-                        raise self._translate_status(response, first.path)
-                    yield response
+                    yield response, error_body
                     return
         except (httpx2.RequestError, httpx2.InvalidURL, UnicodeError) as error:
             raise self._translate_connection_error(error) from error
@@ -152,16 +198,18 @@ class OriginClient(ABC):
         auth: OriginAuth,
         headers: Mapping[str, str],
         content: bytes,
-    ) -> httpx2.Response:
+    ) -> tuple[httpx2.Response, bytes]:
+        """Send a request, and repeat it if a refusal leads to other credentials."""
         import httpx2
 
         assert self._client is not None, "the gateway is not running"
-        may_retry = True
+        renewals = 0
         while True:
+            generation = auth.generation
             # `build_request` would add the cookies that the origin has set for other callers.
             request = httpx2.Request(
                 method,
-                url.copy_with(userinfo=b""),
+                auth.route(url).copy_with(userinfo=b""),
                 headers={"accept-encoding": "identity", "user-agent": "gossipcache", **headers},
                 content=content,
                 extensions={"timeout": self._client.timeout.as_dict()},
@@ -169,12 +217,15 @@ class OriginClient(ABC):
             request.headers.update(await auth.build_headers(request))
             with self._limit_duration():
                 response = await self._client.send(request, stream=True)
-            if response.status_code != 401 or not may_retry:
-                return response
-            await response.aclose()
-            if not await auth.accept_challenge(response):
-                return response
-            may_retry = False
+            if response.is_success:
+                return response, b""
+            error_body = await _read_error_body(response)
+            if response.status_code in auth.renewal_statuses and renewals < auth.max_renewals:
+                await auth.renew(response, error_body)
+                if auth.generation != generation:
+                    renewals += 1
+                    continue
+            return response, error_body
 
     async def read(
         self,
@@ -296,9 +347,13 @@ class OriginClient(ABC):
         if size_bytes > self.max_document_bytes:
             raise self.make_invalid_response_error("it is too large")
 
-    def _translate_status(self, response: httpx2.Response, path: str) -> GossipcacheError:
+    def _translate_status(
+        self, response: httpx2.Response, body: bytes, path: str
+    ) -> GossipcacheError:
         status = response.status_code
-        message = f"cannot fetch {path} from {self.address}: status {status}"
+        reason = _sanitize_reason(self.parse_reason(response, body))
+        summary = f"cannot fetch {unquote(urlsplit(path).path)} from {self.address}"
+        message = ": ".join(filter(None, (summary, f"status {status}", *reason)))
         if status == 429:
             error = RateLimited(message)
             # The Hub sends only a header such as `RateLimit: "api";r=0;t=55`.
@@ -307,7 +362,7 @@ class OriginClient(ABC):
             error.retry_after_s = min(delay_s or error.retry_after_s, MAX_RETRY_AFTER_S)
             return error
         if response.is_client_error and status != 408:
-            return self.translate_rejection(response, message)
+            return self.translate_rejection(response, reason, message)
         return NodeUnreachable(message, f"try again later, or check {self._setting}")
 
     def _translate_connection_error(self, error: Exception) -> NodeUnreachable:
@@ -334,6 +389,27 @@ class OriginClient(ABC):
 
 def _is_same_server(one: httpx2.URL, other: httpx2.URL) -> bool:
     return (one.scheme, one.host, one.port) == (other.scheme, other.host, other.port)
+
+
+def _sanitize_reason(reason: OriginReason) -> OriginReason:
+    """Return a reason that is safe to put in a header, a document or the log."""
+    code = reason.code if re.fullmatch("[A-Za-z0-9_.]{1,64}", reason.code) else ""
+    return OriginReason(code, re.sub("[^ -~]", "?", reason.message[:MAX_REASON_CHARS]))
+
+
+async def _read_error_body(response: httpx2.Response) -> bytes:
+    """Close a response, and return as much of its body as arrives promptly."""
+    import httpx2
+
+    body = b""
+    async with aclosing(response), aclosing(response.aiter_raw()) as parts:
+        # The status is what counts, so a broken body is no error of its own.
+        with trio.move_on_after(ERROR_BODY_TIMEOUT_S), suppress(httpx2.RequestError):
+            async for part in parts:
+                body += part
+                if len(body) >= MAX_ERROR_BYTES:
+                    break
+    return body
 
 
 async def _iter_body(response: httpx2.Response) -> AsyncGenerator[bytes, None]:

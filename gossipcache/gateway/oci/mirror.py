@@ -1,20 +1,14 @@
-"""A pull-through cache for another registry.
-
-See the "Token Authentication Specification" of the CNCF Distribution project for the login.
-"""
+"""A pull-through cache for another registry."""
 
 from __future__ import annotations
 
 import hashlib
 import math
 import re
-from base64 import b64encode
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Literal, TypeVar
-from urllib.parse import urlencode
+from typing import TYPE_CHECKING, Literal, TypeVar
 
 import msgspec
-import trio
 from cachetools import LRUCache
 
 from gossipcache.errors import (
@@ -23,14 +17,15 @@ from gossipcache.errors import (
     NodeUnreachable,
     NotFound,
     NotPermitted,
-    UsageError,
 )
 from gossipcache.gateway.context import FrontendContext
 from gossipcache.gateway.mirror.files import MirroredFile, OriginChecksum
-from gossipcache.gateway.mirror.origin import OriginAuth, OriginClient, RequestBlocked
+from gossipcache.gateway.mirror.origin import OriginClient, OriginReason, RequestBlocked
 from gossipcache.gateway.mirror.responses import ResponseCache
 from gossipcache.gateway.mirror.sender import FileSender
 from gossipcache.gateway.objects import DEFAULT_CONTENT_TYPE
+from gossipcache.gateway.oci.auth import RegistryAuth
+from gossipcache.gateway.oci.logins import DOCKER_HUB
 from gossipcache.httpd.exchange import Exchange, decode_json, parse_uint
 from gossipcache.model.fields import JsonObject
 from gossipcache.protocol.index import compute_sha256_cid
@@ -38,7 +33,6 @@ from gossipcache.protocol.index import compute_sha256_cid
 if TYPE_CHECKING:
     import httpx2
 
-DOCKER_HUB = "docker.io"
 DOCKER_HUB_ADDRESS = "https://registry-1.docker.io"
 MAX_CACHED_TOKENS = 1024
 ACCEPT_HEADERS = {
@@ -48,13 +42,16 @@ ACCEPT_HEADERS = {
     " application/vnd.docker.distribution.manifest.list.v2+json,"
     " application/vnd.docker.distribution.manifest.v2+json, */*"
 }
-_CHALLENGE_PARAM_PATTERN = re.compile(r'(\w+)="([^"]*)"')
 
 T = TypeVar("T")
 
 
 class RegistryDenied(NotPermitted):
     """The registry refuses the node's login, or requires one."""
+
+    def __init__(self, api_code: str, message: str, hint: str) -> None:
+        super().__init__(message, hint)
+        self.api_code = api_code
 
 
 class _Description(msgspec.Struct):
@@ -71,19 +68,13 @@ class _ReferrerPage(msgspec.Struct):
     manifests: list[JsonObject] | None = None
 
 
-class _TokenResponse(msgspec.Struct):
-    token: str = ""
-    access_token: str = ""
+class _Error(msgspec.Struct):
+    code: str = ""
+    message: str = ""
 
 
-class _Login(msgspec.Struct):
-    auth: Annotated[str, msgspec.Meta(pattern="^[A-Za-z0-9+/=]*$")] = ""
-    username: str = ""
-    password: str = ""
-
-
-class _AuthFile(msgspec.Struct):
-    auths: dict[str, _Login]
+class _ErrorResponse(msgspec.Struct):
+    errors: list[_Error]
 
 
 class RegistryMirror(OriginClient):
@@ -99,7 +90,7 @@ class RegistryMirror(OriginClient):
         self._auth_file = context.config.oci_auth_file
         self._files = FileSender(context, "oci")
         self._responses = ResponseCache(context)
-        self._auths: LRUCache[str, _RegistryAuth] = LRUCache(MAX_CACHED_TOKENS)
+        self._auths: LRUCache[str, RegistryAuth] = LRUCache(MAX_CACHED_TOKENS)
         """By repository."""
 
     async def send(
@@ -142,32 +133,24 @@ class RegistryMirror(OriginClient):
         pages = await self._list(name, f"referrers/{subject}", _ReferrerPage)
         return [item for page in pages for item in page.manifests or ()]
 
-    def translate_rejection(self, response: httpx2.Response, message: str) -> GossipcacheError:
-        if response.status_code == 403 and "json" not in response.headers.get("content-type", ""):
-            return RequestBlocked(message)
-        if response.status_code in (401, 403):
-            return RegistryDenied(message, "check the name, and the login in gateway.oci_auth_file")
-        return NotFound(message, "check the name")
-
-    async def read_login(self) -> str:
-        """Return the Basic credentials for this registry from `gateway.oci_auth_file`, if any."""
-        if self._auth_file is None:
-            return ""
+    def parse_reason(self, response: httpx2.Response, body: bytes) -> OriginReason:
         try:
-            logins = decode_json(await trio.Path(self._auth_file).read_bytes(), _AuthFile).auths
-        except (OSError, msgspec.DecodeError) as error:
-            raise UsageError(
-                f"cannot read gateway.oci_auth_file: {error}", "create it with 'docker login'"
-            ) from error
-        for key, login in logins.items():
-            host = key.rpartition("://")[2].partition("/")[0]
-            if self.host == (DOCKER_HUB if host == f"index.{DOCKER_HUB}" else host):
-                encoded = login.auth
-                if not encoded and login.username:
-                    encoded = b64encode(f"{login.username}:{login.password}".encode()).decode()
-                if encoded:
-                    return f"Basic {encoded}"
-        return ""
+            first, *_ = decode_json(body, _ErrorResponse).errors
+        except (msgspec.DecodeError, ValueError):
+            return OriginReason()
+        return OriginReason(first.code, first.message)
+
+    def translate_rejection(
+        self, response: httpx2.Response, reason: OriginReason, message: str
+    ) -> GossipcacheError:
+        status = response.status_code
+        if status in (404, 410):  # Only these may discard what is cached.
+            return NotFound(message, "check the name")
+        is_json = "json" in response.headers.get("content-type", "")
+        if status == 403 and not (is_json or reason.code):
+            return RequestBlocked(message)
+        hint = "check the name, and the login in gateway.oci_auth_file"
+        return RegistryDenied(reason.code, message, hint)
 
     async def _list(self, name: str, endpoint: str, kind: type[T]) -> list[T]:
         name = self._expand_name(name)
@@ -182,15 +165,16 @@ class RegistryMirror(OriginClient):
     async def _describe(self, name: str, kind: str, reference: str) -> bytes:
         """Look up a digest, size and type. Docker Hub does not count a HEAD request as a pull."""
         path, auth = f"/v2/{name}/{kind}/{reference}", self._get_auth(name)
-        async with self.open("HEAD", path, auth, ACCEPT_HEADERS) as response:
-            headers = response.headers
+        headers = await self.fetch_headers(path, auth, ACCEPT_HEADERS)
         digest = reference if ":" in reference else headers.get("docker-content-digest", "")
         size = parse_uint(headers.get("content-length"))
         if kind == "manifests" and not (size and re.fullmatch("sha256:[0-9a-f]{64}", digest)):
             data, response = await self.read(path, auth, ACCEPT_HEADERS)
             digest = reference if ":" in reference else compute_sha256_cid(data)
             size, headers = len(data), response.headers
-        if size is None or (not size and digest != compute_sha256_cid(b"")):
+        if not size:
+            size = await self.fetch_size(path, auth, ACCEPT_HEADERS)
+        if not size and digest != compute_sha256_cid(b""):
             raise self.make_invalid_response_error(f"no size for {path}")
         media_type = headers.get("content-type", "") if kind == "manifests" else ""
         if not re.fullmatch("[ -~]{1,255}", media_type):
@@ -200,33 +184,5 @@ class RegistryMirror(OriginClient):
     def _expand_name(self, name: str) -> str:
         return f"library/{name}" if self.host == DOCKER_HUB and "/" not in name else name
 
-    def _get_auth(self, name: str) -> _RegistryAuth:
-        return self._auths.setdefault(name, _RegistryAuth(self, name))
-
-
-class _RegistryAuth(OriginAuth):
-    """The permission to pull from one repository, which is renewed when the registry rejects it."""
-
-    def __init__(self, registry: RegistryMirror, name: str) -> None:
-        super().__init__()
-        self._registry = registry
-        self._scope = f"repository:{name}:pull"
-
-    async def accept_challenge(self, response: httpx2.Response) -> bool:
-        registry = self._registry
-        scheme, _, text = response.headers.get("www-authenticate", "").partition(" ")
-        params = dict(_CHALLENGE_PARAM_PATTERN.findall(text))
-        login = await registry.read_login()
-        realm = params.get("realm")
-        if scheme.lower() == "basic":
-            self.authorization = login
-        elif scheme.lower() == "bearer" and realm:
-            query = {"service": params.get("service", ""), "scope": self._scope}
-            url = f"{realm}{'&' if '?' in realm else '?'}{urlencode(query)}"
-            data, _ = await registry.read(url, OriginAuth(login))
-            granted = registry.decode_json(data, _TokenResponse)
-            token = granted.token or granted.access_token
-            if not re.fullmatch("[!-~]+", token):
-                raise registry.make_invalid_response_error("it has not granted a token")
-            self.authorization = f"Bearer {token}"
-        return bool(self.authorization)
+    def _get_auth(self, name: str) -> RegistryAuth:
+        return self._auths.setdefault(name, RegistryAuth(self, self._auth_file, self.host, name))

@@ -23,12 +23,11 @@ from gossipcache.errors import (
     NotFound,
     NotPermitted,
     PreconditionFailed,
-    UsageError,
 )
 from gossipcache.gateway.auth import current_token
 from gossipcache.gateway.context import FrontendContext
 from gossipcache.gateway.mirror.files import MirroredFile, OriginChecksum
-from gossipcache.gateway.mirror.origin import OriginAuth, OriginClient
+from gossipcache.gateway.mirror.origin import OriginClient, OriginReason
 from gossipcache.gateway.mirror.responses import ResponseCache
 from gossipcache.gateway.mirror.sender import FileSender
 from gossipcache.gateway.objects import SANDBOX_HEADER, check_name
@@ -44,6 +43,7 @@ from gossipcache.gateway.s3.reads import (
 )
 from gossipcache.gateway.s3.request import S3Request
 from gossipcache.gateway.s3.responses import XML_HEADER, send_document
+from gossipcache.gateway.s3.signer import BucketSigner, parse_error
 from gossipcache.httpd.exchange import decode_json, parse_uint
 
 if TYPE_CHECKING:
@@ -51,9 +51,6 @@ if TYPE_CHECKING:
 
 MAX_FRESH_VERSIONS = 16_384
 MAX_LISTED_ETAGS = 100_000
-_REGION_SOURCES = ("region", ["AWS_REGION", "AWS_DEFAULT_REGION"], "us-east-1", None)
-"""The key in ~/.aws/config, the variables and the default. botocore alone ignores AWS_REGION."""
-_REGION_PATTERN = re.compile(r"(?<=\.)[a-z]{2}(-[a-z]+)+-[0-9]+(?=\.amazonaws\.com)")
 _LISTING_PARAMS = frozenset((
     "continuation-token", "delimiter", "encoding-type", "fetch-owner", "list-type", "marker",
     "max-keys", "prefix", "start-after",
@@ -62,6 +59,14 @@ _CHECKSUM_PREFERENCE = tuple(
     f"x-amz-checksum-{name}"
     for name in ("sha256", "sha512", "sha1", "md5", "crc64nvme", "crc32c", "crc32")
 )
+
+
+class _OriginDenied(S3Error, NotPermitted):
+    """The origin refuses the node's credentials."""
+
+
+class _OriginNotFound(S3Error, NotFound):
+    """The origin lacks the object or the bucket."""
 
 
 class _ObjectVersion(msgspec.Struct):
@@ -82,7 +87,7 @@ class BucketMirror(OriginClient):
         self._files = FileSender(context, "s3")
         # One slow answer says nothing about the next, and a sync would keep old bytes for good.
         self._responses = ResponseCache(context, retry_interval_s=0.0)
-        self._auth = _AwsAuth(address)
+        self._auth = BucketSigner(address)
         self._workers = context.env.workers
         self._fresh_versions: TTLCache[str, _ObjectVersion] = TTLCache(
             MAX_FRESH_VERSIONS, context.config.s3_ttl_s, trio.current_time
@@ -110,19 +115,27 @@ class BucketMirror(OriginClient):
                     f"send the request to {self.address}",
                 )
 
-    def translate_rejection(self, response: httpx2.Response, message: str) -> GossipcacheError:
+    def parse_reason(self, response: httpx2.Response, body: bytes) -> OriginReason:
+        fields = parse_error(body)
+        return OriginReason(fields.get("Code", ""), fields.get("Message", ""))
+
+    def translate_rejection(
+        self, response: httpx2.Response, reason: OriginReason, message: str
+    ) -> GossipcacheError:
         match response.status_code:
             case 401 | 403:
                 if self._auth.is_anonymous:
                     message += " (the node has no AWS credentials)"
-                return NotPermitted(message, "check the name, and the node's AWS credentials")
+                hint = "check the name, and the node's AWS credentials"
+                return _OriginDenied(403, reason.code or "AccessDenied", message, hint)
             case 404:
-                return NotFound(message, "check the name")
+                return _OriginNotFound(404, reason.code or "NoSuchKey", message, "check the name")
             case 412:  # Clients retry after this status.
                 return S3Error(
                     503, "ServiceUnavailable", "the object has just changed", "try again"
                 )
-        return UsageError(message, "check the request, and the node's AWS region and credentials")
+        hint = "check the request, and the node's AWS region and credentials"
+        return S3Error(400, reason.code or "InvalidRequest", message, hint)
 
     async def _get_object(self, request: S3Request) -> None:
         check_name(request.path)
@@ -187,13 +200,9 @@ class BucketMirror(OriginClient):
             raise S3Error(502, "InternalError", error.message, error.hint) from error
 
     async def _head(self, path: str) -> bytes:
-        async with self.open(
-            "HEAD", path, self._auth, {"x-amz-checksum-mode": "ENABLED"}
-        ) as response:
-            # Headers are bytes. The gateway represents them as Latin-1.
-            headers = {
-                name.decode().lower(): text.decode("latin-1") for name, text in response.headers.raw
-            }
+        found = await self.fetch_headers(path, self._auth, {"x-amz-checksum-mode": "ENABLED"})
+        # Headers are bytes. The gateway represents them as Latin-1.
+        headers = {name.decode().lower(): text.decode("latin-1") for name, text in found.raw}
         size, etag = parse_uint(headers.get("content-length")), headers.get("etag", "")
         if size is None or not re.fullmatch('"[!#-~]+"', etag):
             raise self.make_invalid_response_error(f"no size or ETag for {path}")
@@ -248,45 +257,3 @@ def _select_checksum(headers: Mapping[str, str]) -> tuple[str, bytes] | None:
     if md5:
         found["x-amz-checksum-md5"] = bytes.fromhex(md5[1])
     return next(((name, found[name]) for name in _CHECKSUM_PREFERENCE if name in found), None)
-
-
-class _AwsAuth(OriginAuth):
-    """Signs requests with botocore, which also finds and refreshes the node's credentials."""
-
-    def __init__(self, address: str) -> None:
-        import botocore.session  # Optional, and slow to import.
-
-        super().__init__()
-        self._address = address
-        self._session = botocore.session.Session({"region": _REGION_SOURCES})
-        self._limiter = trio.CapacityLimiter(1)
-        self.is_anonymous = False
-
-    async def build_headers(self, request: httpx2.Request) -> Mapping[str, str]:
-        from botocore.exceptions import BotoCoreError, ClientError
-
-        try:
-            # Refreshing the credentials can block on the network.
-            return await trio.to_thread.run_sync(
-                self._sign, request, abandon_on_cancel=True, limiter=self._limiter
-            )
-        except (BotoCoreError, ClientError) as error:
-            raise NodeUnreachable(
-                f"cannot get the credentials for {self._address}: {error}",
-                "check the node's AWS configuration",
-            ) from error
-
-    def _sign(self, request: httpx2.Request) -> dict[str, str]:
-        from botocore.auth import S3SigV4Auth
-        from botocore.awsrequest import AWSRequest
-
-        # botocore would search again each time, and wait for a metadata server that is not there.
-        credentials = None if self.is_anonymous else self._session.get_credentials()
-        if credentials is None:
-            self.is_anonymous = True
-            return {}
-        match = _REGION_PATTERN.search(self._address)
-        region = match[0] if match else self._session.get_config_variable("region")
-        signed = AWSRequest(request.method, str(request.url), dict(request.headers))
-        S3SigV4Auth(credentials.get_frozen_credentials(), "s3", region).add_auth(signed)
-        return dict(signed.headers.items())

@@ -12,7 +12,8 @@ import trio.testing
 
 from gossipcache.errors import NodeUnreachable, UsageError
 from gossipcache.gateway.huggingface.upstream import UpstreamHub
-from gossipcache.gateway.mirror.origin import ANONYMOUS, OriginClient
+from gossipcache.gateway.mirror.auth import ANONYMOUS
+from gossipcache.gateway.mirror.origin import OriginClient
 
 SIZE = 2**30
 

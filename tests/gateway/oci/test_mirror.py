@@ -20,6 +20,7 @@ from tests.gateway.conftest import GatewayClient, check_mirrored_row
 from tests.gateway.oci.test_api import IMAGE, digest_of, error_code, make_manifest
 
 LOGIN = b64encode(b"user:password").decode()
+IDENTITY_TOKEN = "identity"
 
 
 class FakeRegistry(FakeOrigin):
@@ -31,6 +32,9 @@ class FakeRegistry(FakeOrigin):
         """The blobs and manifests, by digest or tag."""
         self.token = "first"
         self.realm = f"{self.address}/token"
+        self.token_lifetime_s: float | None = None
+        self.expired_status = 401
+        """For a token other than `token`. ECR Public sends 400."""
         self.sends_digest = True
         self.rejection: OriginResponse | None = None
 
@@ -50,10 +54,9 @@ class FakeRegistry(FakeOrigin):
             return self.rejection
         authorization = request.headers.get("authorization")
         if request.path == "/token":
-            scope = {"service": "fake", "scope": "repository:team/app:pull"}
-            if (authorization, dict(parse_qsl(request.query))) != (f"Basic {LOGIN}", scope):
-                return OriginResponse(401)
-            return OriginResponse(body=json.dumps({"token": self.token}).encode())
+            return self._grant_token(request)
+        if authorization and authorization != f"Bearer {self.token}" and self.expired_status != 401:
+            return make_denial(self.expired_status)
         if self.token and authorization != f"Bearer {self.token}":
             challenge = f'Bearer realm="{self.realm}",service="fake",scope="everything"'
             return OriginResponse(401, headers={"www-authenticate": challenge})
@@ -64,6 +67,27 @@ class FakeRegistry(FakeOrigin):
             return OriginResponse(404)
         digest = {"docker-content-digest": digest_of(data)} if self.sends_digest else {}
         return OriginResponse(200, data, {"content-type": IMAGE, **digest}, is_file=True)
+
+    def _grant_token(self, request: OriginRequest) -> OriginResponse:
+        expected = {"service": "fake", "scope": "repository:team/app:pull"}
+        if request.method == "POST":
+            expected |= {"grant_type": "refresh_token", "refresh_token": IDENTITY_TOKEN}
+            form = dict(parse_qsl(request.body.decode()))
+            is_valid = bool(form.pop("client_id", "")) and form == expected
+        else:
+            has_login = request.headers.get("authorization") == f"Basic {LOGIN}"
+            is_valid = has_login and dict(parse_qsl(request.query)) == expected
+        if not is_valid:
+            return OriginResponse(401)
+        name = "access_token" if request.method == "POST" else "token"
+        granted = {name: self.token, "expires_in": self.token_lifetime_s}
+        return OriginResponse(body=json.dumps(granted).encode())
+
+
+def make_denial(status: int) -> OriginResponse:
+    errors = [{"code": "DENIED", "message": "the token has expired"}]
+    body = json.dumps({"errors": errors}).encode()
+    return OriginResponse(status, body, {"content-type": "application/json"})
 
 
 @pytest.fixture(scope="module")

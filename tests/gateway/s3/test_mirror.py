@@ -36,12 +36,20 @@ CONFINED_TOKEN = "token-for-one-prefix"
 MODIFIED = "Sat, 01 Jan 2000 00:00:00 GMT"
 
 
+def make_error(status: int, code: str, **fields: str) -> OriginResponse:
+    elements = "".join(f"<{name}>{text}</{name}>" for name, text in fields.items())
+    return OriginResponse(status, f"<Error><Code>{code}</Code>{elements}</Error>".encode())
+
+
 class FakeBucket(FakeOrigin):
     """An S3 server with the bucket `data`, which checks signatures."""
 
     def __init__(self) -> None:
         super().__init__()
         self.objects: dict[str, tuple[bytes, dict[str, str]]] = {}
+        self.secret_key = SECRET_KEY
+        self.region = ""
+        """The only region that a request may be signed for, if any."""
 
     def put(self, key: str, data: bytes, headers: dict[str, str] | None = None) -> None:
         standard = {"etag": f'"{hashlib.md5(data).hexdigest()}"', "last-modified": MODIFIED}
@@ -50,11 +58,15 @@ class FakeBucket(FakeOrigin):
     def route(self, request: OriginRequest) -> OriginResponse:
         query = tuple(parse_qsl(request.query, keep_blank_values=True))
         target = f"{quote(request.path)}?{request.query}"
-        signature = parse_sigv4(
-            HttpRequest(request.method, (), query, dict(request.headers), None, target)
-        )
-        if signature is None or not signature.is_signed_by(SECRET_KEY):
-            return OriginResponse(403)
+        # Google's front end does this before the signature is checked.
+        received = {**request.headers, "accept-encoding": "identity,gzip(gfe)"}
+        signature = parse_sigv4(HttpRequest(request.method, (), query, received, None, target))
+        if signature is None:
+            return make_error(403, "AccessDenied")
+        if self.region and f"/{self.region}/" not in signature.scope:
+            return make_error(400, "AuthorizationHeaderMalformed", Region=self.region)
+        if not signature.is_signed_by(self.secret_key):
+            return make_error(403, "SignatureDoesNotMatch")
         if request.path == "/data" and request.query == "prefix=listed":
             etag = self.objects["/data/listed"][1]["etag"]
             row = f"<Contents><Key>listed</Key><ETag>{etag}</ETag></Contents>"
