@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 import threading
 from collections import Counter
 from collections.abc import Iterator, Mapping
@@ -11,13 +12,16 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Self
-from urllib.parse import unquote
+from urllib.parse import parse_qsl, unquote, urlencode
 
 from gossipcache.gateway.huggingface.commits import compute_git_blob_id
 
 COMMIT = "c0" * 20
 HUB_TOKEN = "hf_authorized"
 EXPIRED_HUB_TOKEN = "hf_expired"
+REVOKED_HUB_TOKEN = "hf_forbidden"
+HUB_PAGE_SIZE = 1000
+XET_HASH = "e0" * 32
 
 
 @dataclass
@@ -158,6 +162,9 @@ class FakeHub(FakeOrigin):
         """The response to every request."""
         self.limits_anonymous = False
         self.reports_visibility = True
+        self.reported_sizes: dict[str, int] = {}
+        """By path, the size to list in place of the true one."""
+        self.has_xet = True
 
     def route(self, request: OriginRequest) -> OriginResponse:
         token = request.headers.get("authorization", "").removeprefix("Bearer ")
@@ -167,17 +174,23 @@ class FakeHub(FakeOrigin):
             return OriginResponse(429, headers={"ratelimit": '"api";r=0;t=55'})
         if token == EXPIRED_HUB_TOKEN:
             return OriginResponse(401)
-        match request.path.removeprefix("/api/models").split("/")[1:]:
+        if token == REVOKED_HUB_TOKEN:
+            return OriginResponse(403, headers={"x-error-message": "The token lacks permissions"})
+        if request.path == "/api/whoami-v2":
+            return OriginResponse(200 if token else 401, json.dumps({"name": token}).encode())
+        match re.sub("^(/api)?/(models|kernels)", "", request.path).split("/")[1:]:
             case "me", "private", *_ if token not in self.tokens:
                 return OriginResponse(401, headers={"x-error-code": "RepoNotFound"})
             case "me", "model" | "gated" | "private" as name, action, *rest:
                 may_read = name not in self.gated or token in self.tokens
-                response = self._serve(name, action, "/".join(rest[1:]), may_read=may_read)
+                response = self._serve(request, name, action, "/".join(rest[1:]), may_read=may_read)
                 response.headers["set-cookie"] = f"session={token}; Path=/"
                 return response
         return OriginResponse(404, headers={"x-error-code": "RepoNotFound"})
 
-    def _serve(self, name: str, action: str, path: str, *, may_read: bool) -> OriginResponse:
+    def _serve(
+        self, request: OriginRequest, name: str, action: str, path: str, *, may_read: bool
+    ) -> OriginResponse:
         if action == "revision":
             about = {"sha": COMMIT, "pipeline_tag": "x", "downloads": len(self.log)}
             flags = {"gated": name in self.gated and "manual", "private": name == "private"}
@@ -200,22 +213,51 @@ class FakeHub(FakeOrigin):
             }
             history = [{"id": commit_id, **details} for commit_id in (COMMIT, "b0" * 20)]
             return OriginResponse(body=json.dumps(history).encode())
-        if action in ("tree", "paths-info"):
-            entries = [_describe_hub_file(*item, may_read=may_read) for item in self.files.items()]
+        if action == "tree":
+            return self._list_directory(request, path, may_read=may_read)
+        if action == "paths-info":
+            paths = [path for path in json.loads(request.body)["paths"] if path in self.files]
+            entries = [self._describe(path, may_read=may_read) for path in paths]
             return OriginResponse(body=json.dumps(entries).encode())
         if not may_read and path != "README.md":
             return replace(self.denial, headers=dict(self.denial.headers))
+        if action == "auth-check":
+            return OriginResponse(body=b"OK")
+        if action == "xet-read-token":
+            granted = f"xet-for-{request.headers.get('authorization', 'anyone')}"
+            return OriginResponse(200, b"{}", {"x-xet-access-token": granted})
         if path not in self.files:
             return OriginResponse(404, headers={"x-error-code": "EntryNotFound"})
         data = self.files[path]
         etag = hashlib.sha256(data).hexdigest() if len(data) > 2**20 else compute_git_blob_id(data)
-        return OriginResponse(
-            200, data, {"etag": f'"{etag}"', "x-repo-commit": COMMIT}, is_file=True
-        )
+        headers = {"etag": f'"{etag}"', "x-repo-commit": COMMIT}
+        if self.has_xet and len(data) > 2**20:
+            headers["x-xet-hash"] = XET_HASH
+        return OriginResponse(200, data, headers, is_file=True)
 
+    def _list_directory(
+        self, request: OriginRequest, directory: str, *, may_read: bool
+    ) -> OriginResponse:
+        query, prefix = dict(parse_qsl(request.query)), directory and f"{directory}/"
+        paths = [path for path in self.files if path.startswith(prefix)]
+        if query.get("recursive", "").lower() != "true":
+            paths = [prefix + path.removeprefix(prefix).partition("/")[0] for path in paths]
+        paths, start = sorted(set(paths)), int(query.get("cursor", 0))
+        stop, headers = start + HUB_PAGE_SIZE, {}
+        if stop < len(paths):
+            url = f"{self.address}{request.path}?{urlencode(query | {'cursor': stop})}"
+            headers["link"] = f'<{url}>; rel="next"'
+        entries = [self._describe(path, may_read=may_read) for path in paths[start:stop]]
+        return OriginResponse(200, json.dumps(entries).encode(), headers)
 
-def _describe_hub_file(path: str, data: bytes, *, may_read: bool) -> dict[str, object]:
-    entry = {"type": "file", "path": path, "size": len(data), "oid": compute_git_blob_id(data)}
-    if len(data) > 2**20:
-        entry["lfs"] = {"oid": hashlib.sha256(data).hexdigest() if may_read else "*" * 64}
-    return entry
+    def _describe(self, path: str, *, may_read: bool) -> dict[str, object]:
+        if path not in self.files:
+            return {"type": "directory", "path": path, "size": 0, "oid": COMMIT}
+        data = self.files[path]
+        size = self.reported_sizes.get(path, len(data))
+        entry = {"type": "file", "path": path, "size": size, "oid": compute_git_blob_id(data)}
+        if len(data) > 2**20:
+            oid = hashlib.sha256(data).hexdigest() if may_read else "*" * 64
+            entry["lfs"] = {"oid": oid, "size": size, "pointerSize": 134}
+            entry["xetHash"] = XET_HASH if may_read else "*" * 64
+        return entry

@@ -46,6 +46,25 @@ class HubAccessDenied(NotPermitted):
     hub_error_code = "GatedRepo"
 
 
+class HubRefusal(NotPermitted):
+    """The upstream refuses a request for another reason, which the client should see."""
+
+    def __init__(self, status: int, code: str, reason: str, message: str) -> None:
+        super().__init__(message, "check your Hub token, and gateway.hub_origin")
+        self.status = status
+        self.hub_error_code = code
+        self.reason = reason
+        """In the upstream's words, by which clients recognize some errors."""
+
+
+class UnlistedCommit(NotFound):
+    """The mirror has no listing of a commit for this caller, so the upstream has to answer."""
+
+    def __init__(self, commit: Commit) -> None:
+        super().__init__("cannot list the files of the revision", "name one file")
+        self.commit = commit
+
+
 class RepoFile(msgspec.Struct, frozen=True):
     """One file in a commit."""
 
@@ -101,7 +120,7 @@ class Commit(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True)
 class Repository:
-    """A model, a dataset or a space."""
+    """A model, a dataset, a space or a kernel."""
 
     kind: str
     id: str

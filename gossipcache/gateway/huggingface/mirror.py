@@ -8,6 +8,9 @@ A gated or private repository is *restricted*: the upstream decides on each requ
 caller may read it. Only the caller's own token is used for it. For other content, the caller's
 token or else the node's raises the upstream's rate limit. Once a repository is known to be
 restricted, so are the revisions that were cached while it was public.
+
+The mirror does not list a huge commit, nor a gated one for a caller without access. It then looks
+up each file by itself, and repeats the upstream's own pages.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
+from typing import Literal, TypeVar
 
 import msgspec
 import trio
@@ -30,18 +34,21 @@ from gossipcache.gateway.huggingface.commits import (
     Commit,
     HubAccessDenied,
     HubNotFound,
+    HubRefusal,
     RepoFile,
     Repository,
+    UnlistedCommit,
     create_git_blob_hasher,
 )
-from gossipcache.gateway.huggingface.upstream import UpstreamHub
+from gossipcache.gateway.huggingface.upstream import Page, UpstreamHub
 from gossipcache.gateway.mirror.files import MirroredFile, OriginChecksum
 from gossipcache.gateway.mirror.names import MirrorKey, build_mirror_name
+from gossipcache.gateway.mirror.origin import RequestBlocked
 from gossipcache.gateway.mirror.responses import ResponseCache
 from gossipcache.gateway.mirror.sender import FileSender
 from gossipcache.gateway.objects import MAX_RESPONSE_DELAY_S
 from gossipcache.httpd.connection import Headers
-from gossipcache.httpd.exchange import Exchange
+from gossipcache.httpd.exchange import Exchange, decode_json
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.system.concurrency import SharedJobs
 
@@ -52,6 +59,10 @@ CONFIRMED = b"true"
 hub_token: ContextVar[str] = ContextVar("hub_token", default="")
 """The Hub token of the request that is being handled, or empty."""
 
+ListingPolicy = Literal["always", "if_cheap", "never"]
+"""When to provide the files of a commit. That is cheap if they are cached, or take one request."""
+
+T = TypeVar("T")
 _CommitFetch = Callable[[], Awaitable[Commit]]
 
 
@@ -131,11 +142,14 @@ class HubMirror:
         key = build_revision_key(repository, revision)
         return self._origin is not None and await self._responses.find(key) is not None
 
-    async def resolve(self, repository: Repository, revision: str, path: str) -> Commit | None:
+    async def resolve(
+        self, repository: Repository, revision: str, path: str, listing: ListingPolicy
+    ) -> Commit | None:
         """Return a revision of the upstream, or None if no upstream is configured.
 
         `path` is the file that the caller is about to read, if any. The other files may then be
-        missing. Raises `HubNotFound` or `HubAccessDenied` if the upstream does.
+        missing. Raises `HubNotFound` or `HubAccessDenied` if the upstream does, and
+        `UnlistedCommit` if there is no `path` and the files are not to be had.
         """
         origin = self._origin
         if origin is None:
@@ -162,11 +176,49 @@ class HubMirror:
                     raise
         if not commit.is_restricted and await self._is_restricted(repository):
             commit = replace(commit, is_restricted=True)
-        commit = await self._add_files(origin, repository, commit, path, token)
-        if commit.is_restricted:
-            path = path if path in commit.files else commit.largest_path
+        if path:
+            commit = await self._add_file(origin, repository, commit, path, token)
             await self._authorize(origin, repository, commit, path, token)
+            return commit
+        if listing == "never":
+            raise UnlistedCommit(commit)
+        try:
+            may_fetch = listing == "always" or not commit.is_large
+            commit = await self._add_listing(origin, repository, commit, token, may_fetch=may_fetch)
+            await self._authorize(origin, repository, commit, "", token)
+        except HubAccessDenied as error:  # The Hub describes a gated repository to everyone.
+            raise UnlistedCommit(replace(commit, is_restricted=True)) from error
         return commit
+
+    async def read_page(
+        self, repository: Repository, commit: Commit, endpoint: str, content: bytes
+    ) -> Page:
+        """Return the upstream's answer about an unlisted commit, which `endpoint` names by id."""
+        origin, token = self._origin, hub_token.get()
+        assert origin is not None
+
+        async def fetch() -> bytes:
+            read = partial(origin.read_page, repository, endpoint, content)
+            return msgspec.json.encode(await _fetch_with_best_token(origin, commit, token, read))
+
+        key = ("hub-page", repository.path, endpoint, content.decode())
+        if commit.is_restricted:
+            data = await self._responses.revalidate((*key, token), fetch, is_access_check=True)
+        else:
+            data = await self._responses.revalidate(key, fetch, max_age_s=math.inf)
+        return decode_json(data, Page)
+
+    async def check_repository_access(self, repository: Repository) -> None:
+        """Raise unless the upstream lets the caller read a repository, or last did so."""
+        origin, token = self._origin, hub_token.get()
+        assert origin is not None
+
+        async def confirm() -> bytes:
+            await origin.read_endpoint(repository, "auth-check", token)
+            return CONFIRMED
+
+        key = ("hub-auth-check", repository.path, token)
+        await self._responses.revalidate(key, confirm, is_access_check=True)
 
     async def _is_restricted(self, repository: Repository) -> bool:
         """Return whether the upstream has last said that a repository is not public."""
@@ -217,7 +269,8 @@ class HubMirror:
             await self._store(key, commit)
         if not commit.is_large:
             # Otherwise an outage could leave a branch at a commit whose files we do not know.
-            await self._add_files(origin, repository, commit, "", token)
+            with suppress(HubAccessDenied, UnlistedCommit):
+                await self._add_listing(origin, repository, commit, token, may_fetch=True)
         return commit
 
     async def _refresh(
@@ -242,33 +295,69 @@ class HubMirror:
             # The Hub gives the same answer for a private repository as for a deleted one.
             await self._record_restriction(repository, is_restricted=True)
             commit = replace(known, is_restricted=True)
+        if commit.id != known.id and commit.is_restricted and not commit.is_large:
+            # A caller without access must not leave the branch at files that we do not know.
+            listing = await self._find(_build_listing_key(repository, commit, ""))
+            if listing is None:
+                return commit
         return await self._store(key, commit)
 
-    async def _add_files(
-        self, origin: UpstreamHub, repository: Repository, commit: Commit, path: str, token: str
+    async def _add_listing(
+        self,
+        origin: UpstreamHub,
+        repository: Repository,
+        commit: Commit,
+        token: str,
+        *,
+        may_fetch: bool,
     ) -> Commit:
-        """Return a commit with its files, or with only `path` if listing all would be costly."""
-        key = ("hub-listing", repository.path, commit.id)
-        if not commit.is_large:
-            path = ""
+        """Return a commit with all of its files, or raise `UnlistedCommit`."""
+        key = _build_listing_key(repository, commit, "")
+        listing = await self._find(key)
+        if listing is not None:
+            return replace(commit, files=listing.files)
+        if not may_fetch or await self._is_huge(repository, commit):
+            raise UnlistedCommit(commit)
 
         async def fetch() -> Commit:
-            # A commit that was once public has no secret file names, so any token is safe.
-            selected = token if commit.is_restricted else await origin.select_token(token)
-            if path:
-                return await origin.describe_file(repository, commit, path, selected)
-            return await origin.list_files(repository, commit, selected)
+            list_files = partial(origin.list_files, repository, commit)
+            try:
+                return await _fetch_with_best_token(origin, commit, token, list_files)
+            except UnlistedCommit:
+                await self._responses.store(_build_huge_commit_key(repository, commit), CONFIRMED)
+                raise
 
-        listing = await self._find((*key, "")) or await self._fetch_once((*key, path), token, fetch)
+        listing = await self._fetch_once(key, token, fetch)
         return replace(commit, files=listing.files)
+
+    async def _is_huge(self, repository: Repository, commit: Commit) -> bool:
+        """Return whether an attempt to list a commit has found too many files."""
+        return await self._responses.find(_build_huge_commit_key(repository, commit)) is not None
+
+    async def _add_file(
+        self, origin: UpstreamHub, repository: Repository, commit: Commit, path: str, token: str
+    ) -> Commit:
+        """Return a commit with its files, or with only `path` if all may be costly or gated."""
+        may_fetch = not (commit.is_large or commit.is_restricted)
+        with suppress(UnlistedCommit):
+            return await self._add_listing(origin, repository, commit, token, may_fetch=may_fetch)
+        describe = partial(origin.describe_file, repository, commit, path)
+        fetch = partial(_fetch_with_best_token, origin, commit, token, describe)
+        found = await self._fetch_once(_build_listing_key(repository, commit, path), token, fetch)
+        return replace(commit, files=found.files)
 
     async def _authorize(
         self, origin: UpstreamHub, repository: Repository, commit: Commit, path: str, token: str
     ) -> None:
         """Raise unless the upstream lets the caller read a file, or did so before it went down.
 
-        Access is per file, because anyone may read the README of a gated repository.
+        Access is per file, because anyone may read the README of a gated repository. Without a
+        file at `path`, the largest one stands for the listing.
         """
+        if not commit.is_restricted:
+            return
+        if path not in commit.files:
+            path = commit.largest_path
 
         async def confirm() -> bytes:
             await origin.check_access(repository, commit, path, token)
@@ -319,6 +408,18 @@ class HubMirror:
             await self.send_file(exchange, repository, commit, path, headers)
 
 
+async def _fetch_with_best_token(
+    origin: UpstreamHub, commit: Commit, token: str, fetch: Callable[[str], Awaitable[T]]
+) -> T:
+    """Call `fetch` with the caller's token, or for a public commit perhaps with the node's."""
+    # A commit that was once public has no secret file names, so any token is safe.
+    selected = token if commit.is_restricted else await origin.select_token(token)
+    if selected != token:
+        with suppress(HubRefusal, RequestBlocked):  # The node's token may have been revoked.
+            return await fetch(selected)
+    return await fetch(token)
+
+
 def _is_revision_missing(error: GossipcacheError) -> bool:
     return isinstance(error, HubNotFound) and error.hub_error_code == "RevisionNotFound"
 
@@ -330,6 +431,14 @@ def _is_repository_closed(error: GossipcacheError) -> bool:
 
 def _build_restriction_key(repository: Repository) -> MirrorKey:
     return ("hub-restricted", repository.path)
+
+
+def _build_listing_key(repository: Repository, commit: Commit, path: str) -> MirrorKey:
+    return ("hub-listing", repository.path, commit.id, path)
+
+
+def _build_huge_commit_key(repository: Repository, commit: Commit) -> MirrorKey:
+    return ("hub-huge", repository.path, commit.id)
 
 
 def build_revision_key(repository: Repository, revision: str) -> MirrorKey:

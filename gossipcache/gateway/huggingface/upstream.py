@@ -19,8 +19,10 @@ from gossipcache.gateway.huggingface.commits import (
     HubAccessDenied,
     HubErrorCode,
     HubNotFound,
+    HubRefusal,
     RepoFile,
     Repository,
+    UnlistedCommit,
     is_commit_id,
     validate_repo_path,
 )
@@ -35,10 +37,21 @@ if TYPE_CHECKING:
 
 UPSTREAM_PAGE_SIZE = 1000
 """The number of entries in each page of the Hub's listings."""
+MAX_LISTED_FILES = 50_000
+"""A larger listing would use up much of the rate limit, and approach the size limit of an index."""
 _OMITTED_METADATA_FIELDS = frozenset(("siblings", "spaces", "widgetData"))
 """Large metadata fields that are not needed to load a model."""
+_GATED_HINT = "request access, and set HF_TOKEN to your Hub token"
 
 T = TypeVar("T")
+
+
+class Page(msgspec.Struct):
+    """One response of the upstream's API."""
+
+    body: object
+    next_query: str
+    """The query of the next page, or empty if this is the last."""
 
 
 class _LfsInfo(msgspec.Struct):
@@ -101,26 +114,30 @@ class UpstreamHub(OriginClient):
         selected = await self.select_token(token)
         if selected != token:
             # Even an error could reveal a private repository, so only a public answer counts.
-            with suppress(NotFound, NotPermitted):
+            with suppress(NotFound, NotPermitted, RequestBlocked):
                 commit = await self._fetch_info(repository, revision, selected)
                 if not commit.is_restricted:
                     return commit
         return await self._fetch_info(repository, revision, token)
 
     async def list_files(self, repository: Repository, commit: Commit, token: str) -> Commit:
-        """Return a commit with all of its files."""
-        endpoint = f"tree/{commit.id}?recursive=true"
+        """Return a commit with all of its files.
+
+        Raises `UnlistedCommit` if there are too many, and `HubAccessDenied` if they are gated.
+        """
         files: dict[str, RepoFile] = {}
-        for page in await self.read_api(repository, endpoint, token, list[_TreeEntry]):
+
+        def add_files(page: list[_TreeEntry]) -> None:
             for entry in page:
                 if entry.type == "file":
-                    validate_repo_path(entry.path)
-                    digest, blob = "", entry.oid
-                    if entry.lfs is not None:
-                        digest, blob = f"sha256:{entry.lfs.oid}", ""
-                    files[entry.path] = RepoFile(entry.size, digest, blob)
+                    files[entry.path] = _parse_file_entry(repository, entry)
+            if len(files) > MAX_LISTED_FILES:
+                raise UnlistedCommit(commit)
+
+        path = f"{_build_api_path(repository)}/tree/{commit.id}?recursive=true"
+        await self.read_json_pages(path, _HubAuth(token), list[_TreeEntry], add_files)
         commit = msgspec.structs.replace(commit, files=dict(sorted(files.items())))
-        if commit.is_restricted:  # Without access, the listing has asterisks instead of hashes.
+        if commit.is_restricted:
             await self.check_access(repository, commit, commit.largest_path, token)
         if not all(file.blob or is_hex_digest(file.etag) for file in files.values()):
             raise self.make_invalid_response_error("invalid hash of a file")
@@ -130,10 +147,7 @@ class UpstreamHub(OriginClient):
         self, repository: Repository, commit: Commit, path: str, token: str
     ) -> Commit:
         """Return a commit with only the file at `path`, or raise `HubNotFound`."""
-        validate_repo_path(path)  # With "..", the token would reach other repositories.
-        url = _build_file_path(repository, commit.id, path)
-        async with self.open("HEAD", url, _HubAuth(token), stay_on_origin=True) as response:
-            headers = response.headers
+        url, headers = await self._fetch_file_headers(repository, commit, path, token)
         # A redirect to the storage of an LFS file describes that file in headers of its own.
         etag = headers.get("x-linked-etag", headers.get("etag", "")).removeprefix("W/").strip('"')
         size = parse_uint(headers.get("x-linked-size", headers.get("content-length")))
@@ -143,6 +157,22 @@ class UpstreamHub(OriginClient):
         file = RepoFile(size, f"sha256:{etag}") if is_hex_digest(etag) else RepoFile(size, "", etag)
         return Commit({path: file}, commit.id)
 
+    async def fetch_xet_hash(
+        self, repository: Repository, commit: Commit, path: str, token: str
+    ) -> str | None:
+        """Return the id of a file in the Hub's Xet storage, if it is stored there."""
+        _, headers = await self._fetch_file_headers(repository, commit, path, token)
+        xet_hash = headers.get("x-xet-hash", "")
+        return xet_hash if is_hex_digest(xet_hash) else None
+
+    async def _fetch_file_headers(
+        self, repository: Repository, commit: Commit, path: str, token: str
+    ) -> tuple[str, httpx2.Headers]:
+        validate_repo_path(path)  # With "..", the token would reach other repositories.
+        url = _build_file_path(repository, commit.id, path)
+        async with self.open("HEAD", url, _HubAuth(token), stay_on_origin=True) as response:
+            return url, response.headers
+
     async def read_api(
         self, repository: Repository, endpoint: str, token: str, kind: type[T]
     ) -> list[T]:
@@ -150,14 +180,26 @@ class UpstreamHub(OriginClient):
         path = f"{_build_api_path(repository)}/{endpoint}"
         return await self.read_json_pages(path, _HubAuth(token), kind)
 
-    async def post_api(
-        self, repository: Repository, endpoint: str, token: str, query: object
-    ) -> object:
-        """Send a JSON query to an endpoint of a repository, and return the decoded response."""
+    async def read_page(
+        self, repository: Repository, endpoint: str, content: bytes, token: str
+    ) -> Page:
+        """Fetch one page of a repository's endpoint. With JSON `content`, the method is POST."""
+        data, response = await self.read_endpoint(repository, endpoint, token, content)
+        link = response.links.get("next", {}).get("url", "")
+        return Page(self.decode_json(data, object), link.partition("?")[2])
+
+    async def read_endpoint(
+        self, repository: Repository, endpoint: str, token: str, content: bytes = b""
+    ) -> tuple[bytes, httpx2.Response]:
+        """Like `read_page`, but return the response as it is."""
         path = f"{_build_api_path(repository)}/{endpoint}"
-        headers, content = {"content-type": "application/json"}, msgspec.json.encode(query)
-        data, _ = await self.read(path, _HubAuth(token), headers, content=content)
-        return self.decode_json(data, object)
+        headers = {"content-type": "application/json"} if content else {}
+        return await self.read(path, _HubAuth(token), headers, content=content)
+
+    async def fetch_account(self, token: str) -> JsonObject:
+        """Return the owner of a token. Raises `HubNotFound` if the token is invalid."""
+        data, _ = await self.read("/api/whoami-v2", _HubAuth(token))
+        return self.decode_json(data, JsonObject)
 
     async def check_access(
         self, repository: Repository, commit: Commit, path: str, token: str
@@ -242,14 +284,14 @@ class UpstreamHub(OriginClient):
     ) -> GossipcacheError:
         status, code = response.status_code, reason.code
         if code == "GatedRepo":
-            return HubAccessDenied(message, "request access, and set HF_TOKEN to your Hub token")
+            return HubAccessDenied(message, _GATED_HINT)
         if status == 403 and not (code or reason.message):
             return RequestBlocked(message)
         if status in (401, 404):
             known = {str(each): each for each in get_args(HubErrorCode)}
             hint = "check the name; if the repository is private, set HF_TOKEN to your Hub token"
             return HubNotFound(known.get(code, "RepoNotFound"), message, hint)
-        return NotPermitted(message, "check gateway.hub_origin")
+        return HubRefusal(400 if status == 400 else 403, code, reason.message, message)
 
     async def _fetch_info(self, repository: Repository, revision: str, token: str) -> Commit:
         endpoint = f"revision/{quote(revision, safe='')}"
@@ -270,6 +312,15 @@ class UpstreamHub(OriginClient):
             is_restricted=is_restricted,
             is_large=isinstance(siblings, list) and len(siblings) > UPSTREAM_PAGE_SIZE,
         )
+
+
+def _parse_file_entry(repository: Repository, entry: _TreeEntry) -> RepoFile:
+    validate_repo_path(entry.path)
+    if entry.lfs is None:
+        return RepoFile(entry.size, "", entry.oid)
+    if "*" in entry.lfs.oid:  # Without access, the listing has asterisks instead of hashes.
+        raise HubAccessDenied(f"cannot list {repository.path}: it is gated", _GATED_HINT)
+    return RepoFile(entry.size, f"sha256:{entry.lfs.oid}")
 
 
 def _is_reported_public(about: JsonObject) -> bool:

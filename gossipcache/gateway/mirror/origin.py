@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 import ssl
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
 from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
 from types import MappingProxyType
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
@@ -246,8 +246,17 @@ class OriginClient(ABC):
                         self._check_document_size(len(data))
         return bytes(data), response
 
-    async def read_json_pages(self, path: str, auth: OriginAuth, kind: type[T]) -> list[T]:
-        """Fetch a JSON document, and the further pages that its Link header names (RFC 8288)."""
+    async def read_json_pages(
+        self,
+        path: str,
+        auth: OriginAuth,
+        kind: type[T],
+        on_page: Callable[[T], None] | None = None,
+    ) -> list[T]:
+        """Fetch a JSON document, and the further pages that its Link header names (RFC 8288).
+
+        `on_page` sees each page before the next is requested, and may raise an error to stop.
+        """
         import httpx2
 
         pages, size_bytes, started_at = [], 0, trio.current_time()
@@ -257,6 +266,8 @@ class OriginClient(ABC):
             size_bytes += len(data) + 1024  # This also limits the number of empty pages.
             self._check_document_size(size_bytes)
             pages.append(self.decode_json(data, kind))
+            if on_page is not None:
+                on_page(pages[-1])
             link = response.links.get("next", {}).get("url")
             if not link:
                 return pages

@@ -26,6 +26,7 @@ from gossipcache.gateway.huggingface.commits import (
     compute_git_blob_id,
 )
 from gossipcache.gateway.huggingface.mirror import build_file_key, build_revision_key
+from gossipcache.gateway.huggingface.upstream import Page
 from gossipcache.gateway.mirror.names import build_mirror_name
 from gossipcache.gateway.mirror.origin import RequestBlocked
 from gossipcache.gateway.mirror.sender import LAST_TIMEOUT_S, WHOLE_FILE_TIMEOUT_S
@@ -85,6 +86,7 @@ class FakeOrigin:
         self.delay_s = 0.0
         self.head = COMMIT
         self.listings = 0
+        self.is_gated = False
         self.error: GossipcacheError | None = None
         self.requests: Counter[str] = Counter()
 
@@ -103,14 +105,20 @@ class FakeOrigin:
             raise HubNotFound("RevisionNotFound", "no such revision")
         about = {"downloads": self.requests.total()}
         commit_id = self.head if revision == "main" else COMMIT
-        return Commit({}, commit_id, about=about)
+        return Commit({}, commit_id, about=about, is_restricted=self.is_gated)
 
-    async def list_files(self, _repository: Repository, commit: Commit, _token: str) -> Commit:
+    async def list_files(self, _repository: Repository, commit: Commit, token: str) -> Commit:
+        if commit.is_restricted and not token:
+            raise HubAccessDenied("gated")
         self.listings += 1
         return Commit({path: describe(path) for path in FILES}, commit.id)
 
     async def read_api(self, *_arguments: object) -> list[object]:
         return [{"branches": [{"name": "main", "targetCommit": self.head}]}]
+
+    async def read_page(self, *_arguments: object) -> Page:
+        self._count("page")
+        return Page({}, "")
 
     async def check_access(self, *_arguments: object) -> None:
         self._count("access")
@@ -459,6 +467,23 @@ def test_mirror_follows_branch_on_every_gateway(run_mirror: ScenarioRunner, gate
             response = await scenario.request(gateway, "/api/models/lab/model")
             assert json.loads(response.data)["sha"] == scenario.origin.head
         assert scenario.origin.requests["lab/model"] == 2
+
+    run_mirror(test)
+
+
+@pytest.mark.slow
+def test_mirror_serves_gated_branch_in_outage_when_caller_without_access_has_seen_it_move(
+    run_mirror: ScenarioRunner,
+) -> None:
+    async def test(scenario: MirrorScenario) -> None:
+        target, headers = "/lab/model/resolve/main/model.py", {"authorization": "Bearer hf_a"}
+        scenario.origin.is_gated = True
+        await scenario.request(SCHEDULER, target, headers)
+        scenario.origin.head = "c1" * 20
+        await trio.sleep(ORIGIN_AGE_S + 1)
+        await scenario.request(SCHEDULER, "/api/models/lab/model")
+        scenario.origin.is_up = False
+        assert (await scenario.request(SCHEDULER, target, headers)).data == FILES["model.py"]
 
     run_mirror(test)
 

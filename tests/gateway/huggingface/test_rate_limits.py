@@ -10,7 +10,14 @@ import pytest
 
 from gossipcache.gateway.huggingface.upstream import UPSTREAM_PAGE_SIZE
 from gossipcache.testing import cluster
-from tests.fakes.origin import COMMIT, EXPIRED_HUB_TOKEN, HUB_TOKEN, FakeHub, OriginResponse
+from tests.fakes.origin import (
+    COMMIT,
+    EXPIRED_HUB_TOKEN,
+    HUB_TOKEN,
+    REVOKED_HUB_TOKEN,
+    FakeHub,
+    OriginResponse,
+)
 from tests.gateway.conftest import GatewayClient, GatewayResponse
 
 pytestmark = pytest.mark.slow
@@ -77,10 +84,19 @@ def test_token_fetches_nothing_for_others_when_model_has_become_gated(
     assert get(gateway, path).status == (429 if is_limited else 403)
 
 
-def test_public_model_is_fetched_when_token_has_expired(
-    gateway: GatewayClient, token_file: Path
+def test_token_file_may_have_byte_order_mark(
+    hub: FakeHub, gateway: GatewayClient, token_file: Path
 ) -> None:
-    token_file.write_text(EXPIRED_HUB_TOKEN)
+    token_file.write_text(f"{HUB_TOKEN}\r\n", encoding="utf-8-sig")
+    assert get(gateway, "/api/models/me/model").status == 200
+    assert {request.headers["authorization"] for request in hub.log} == {f"Bearer {HUB_TOKEN}"}
+
+
+@pytest.mark.parametrize("token", [EXPIRED_HUB_TOKEN, REVOKED_HUB_TOKEN])
+def test_public_model_is_fetched_when_token_of_node_is_refused(
+    gateway: GatewayClient, token_file: Path, token: str
+) -> None:
+    token_file.write_text(token)
     assert get(gateway, "/me/model/resolve/main/config.json").body == b"{}"
 
 

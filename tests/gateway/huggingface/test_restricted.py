@@ -58,8 +58,11 @@ def test_restricted_file_is_fetched_once_and_served_only_when_origin_agrees(
 ) -> None:
     path, info = f"/me/{name}/resolve/main/model.bin", f"/api/models/me/{name}"
     denial = (403, "GatedRepo") if name == "gated" else (404, "RepoNotFound")
+    withheld = [path, f"{info}/auth-check"]
+    if name == "private":
+        withheld += [info, f"{info}/tree/main", f"{info}/tree/main?forwarded=true"]
     for gateway in gateways:  # The first denials precede the fetch, and must not be cached.
-        for target, token in product((path, info), ("", "hf_other")):
+        for target, token in product(withheld, ("", "hf_other")):
             response = get(gateway, target, token)
             assert (response.status, response.headers["x-error-code"]) == denial
         assert get(gateway, path, HUB_TOKEN).body == FILES["model.bin"]
