@@ -9,7 +9,7 @@ import re
 import ssl
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
-from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
+from contextlib import aclosing, asynccontextmanager, contextmanager
 from types import MappingProxyType
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 from urllib.parse import unquote, urlsplit
@@ -19,6 +19,12 @@ import trio
 
 from gossipcache.errors import GossipcacheError, NodeUnreachable, RateLimited, UsageError
 from gossipcache.gateway.mirror.auth import ANONYMOUS, OriginAuth
+from gossipcache.gateway.mirror.bodies import (
+    CHUNK_BYTES,
+    READ_TIMEOUT_S,
+    iter_body,
+    read_error_body,
+)
 from gossipcache.gateway.mirror.redirects import check_redirect
 from gossipcache.httpd.exchange import decode_json, parse_uint
 from gossipcache.model.backoff import Backoff
@@ -27,21 +33,14 @@ if TYPE_CHECKING:
     import httpx2
 
 CONNECT_TIMEOUT_S = 10.0
-READ_TIMEOUT_S = 30.0
 REQUEST_TIMEOUT_S = 120.0
 """The limit for the headers of a response, for a document, and for all pages of one."""
-MIN_BYTES_PER_READ_TIMEOUT = 32 * 1024
 MAX_REDIRECTS = 10
 MAX_RETRY_AFTER_S = 3600
 MAX_DOWNLOAD_ATTEMPTS = 5
 """A download fails after this many consecutive attempts that each yield less than one chunk."""
 RETRY_BACKOFF = Backoff(first_s=1.0, longest_s=8.0)
-CHUNK_BYTES = 2**20
-CHUNK_TIMEOUT_S = 0.05
-"""A slow download yields smaller chunks, at this interval."""
 MAX_DOCUMENT_BYTES = 64 * 2**20
-MAX_ERROR_BYTES = 64 * 1024
-ERROR_BODY_TIMEOUT_S = 2.0
 MAX_REASON_CHARS = 500
 NO_HEADERS: Mapping[str, str] = MappingProxyType({})
 
@@ -155,7 +154,7 @@ class OriginClient(ABC):
             size = parse_uint(response.headers.get("content-length"))
             if size is not None:
                 return size
-            async with aclosing(_iter_body(response)) as chunks:
+            async with aclosing(iter_body(response)) as chunks:
                 return sum([len(chunk) async for chunk in chunks])
 
     @asynccontextmanager
@@ -219,7 +218,7 @@ class OriginClient(ABC):
                 response = await self._client.send(request, stream=True)
             if response.is_success:
                 return response, b""
-            error_body = await _read_error_body(response)
+            error_body = await read_error_body(response)
             if response.status_code in auth.renewal_statuses and renewals < auth.max_renewals:
                 await auth.renew(response, error_body)
                 if auth.generation != generation:
@@ -240,7 +239,7 @@ class OriginClient(ABC):
         method = "POST" if content else "GET"
         async with self.open(method, path, auth, headers, content=content) as response:
             with self._limit_duration():
-                async with aclosing(_iter_body(response)) as chunks:
+                async with aclosing(iter_body(response)) as chunks:
                     async for chunk in chunks:
                         data += chunk
                         self._check_document_size(len(data))
@@ -308,7 +307,7 @@ class OriginClient(ABC):
             try:
                 async with self.open("GET", path, auth, {**headers, **range_header}) as response:
                     self._check_range_response(response, offset if is_partial else None, etag)
-                    async with aclosing(_iter_body(response)) as chunks:
+                    async with aclosing(iter_body(response)) as chunks:
                         async for chunk in chunks:
                             if offset + len(chunk) > stop:
                                 raise self.make_invalid_response_error("the body is too long")
@@ -406,49 +405,3 @@ def _sanitize_reason(reason: OriginReason) -> OriginReason:
     """Return a reason that is safe to put in a header, a document or the log."""
     code = reason.code if re.fullmatch("[A-Za-z0-9_.]{1,64}", reason.code) else ""
     return OriginReason(code, re.sub("[^ -~]", "?", reason.message[:MAX_REASON_CHARS]))
-
-
-async def _read_error_body(response: httpx2.Response) -> bytes:
-    """Close a response, and return as much of its body as arrives promptly."""
-    import httpx2
-
-    body = b""
-    async with aclosing(response), aclosing(response.aiter_raw()) as parts:
-        # The status is what counts, so a broken body is no error of its own.
-        with trio.move_on_after(ERROR_BODY_TIMEOUT_S), suppress(httpx2.RequestError):
-            async for part in parts:
-                body += part
-                if len(body) >= MAX_ERROR_BYTES:
-                    break
-    return body
-
-
-async def _iter_body(response: httpx2.Response) -> AsyncGenerator[bytes, None]:
-    """Yield a body in chunks, because each costs a thread switch. Time out if it trickles."""
-    import httpx2
-
-    pending: list[bytes] = []
-    size_bytes, flush_at = 0, 0.0
-    recent_bytes, waited_s, waiting_since = 0, 0.0, trio.current_time()
-    failure = None
-    try:
-        async with aclosing(response.aiter_raw()) as parts:
-            async for part in parts:
-                pending.append(part)
-                size_bytes += len(part)
-                recent_bytes += len(part)
-                waited_s += trio.current_time() - waiting_since
-                if recent_bytes >= MIN_BYTES_PER_READ_TIMEOUT:
-                    recent_bytes, waited_s = 0, 0.0
-                elif waited_s > READ_TIMEOUT_S:
-                    raise httpx2.ReadTimeout("")
-                if size_bytes >= CHUNK_BYTES or trio.current_time() >= flush_at:
-                    yield b"".join(pending)  # noqa: ASYNC119 (no cancel scope)
-                    pending, size_bytes, flush_at = [], 0, trio.current_time() + CHUNK_TIMEOUT_S
-                waiting_since = trio.current_time()
-    except httpx2.RequestError as error:
-        failure = error  # What has arrived need not be fetched again.
-    if pending:
-        yield b"".join(pending)
-    if failure is not None:
-        raise failure
