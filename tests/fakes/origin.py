@@ -195,6 +195,7 @@ class FakeHub(FakeOrigin):
             about = {"sha": COMMIT, "pipeline_tag": "x", "downloads": len(self.log)}
             flags = {"gated": name in self.gated and "manual", "private": name == "private"}
             about["siblings"] = [{"rfilename": path} for path in self.files]
+            about["id"] = f"me/{name}"
             if self.reports_visibility:
                 about |= flags
             return OriginResponse(body=json.dumps(about).encode())

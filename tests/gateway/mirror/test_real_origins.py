@@ -193,6 +193,35 @@ def test_registry_sends_each_layer_once_when_five_nodes_pull(
         run(*ctr, "pull", "--snapshotter", "native", "--hosts-dir", tmp_path / "certs.d", name)
 
 
+def test_mirror_uses_login_that_skopeo_writes_for_namespace(tmp_path: Path) -> None:
+    auth_file = tmp_path / "auth.json"
+    auth_file.write_text("{}")
+    with FakeRegistry() as registry:
+        manifest, _ = registry.push("v1")
+        settings = {
+            "gateway.listen": "127.0.0.1:0",
+            "gateway.oci_origins": registry.address,
+            "gateway.oci_auth_file": str(auth_file),
+        }
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(registry, "rejection", OriginResponse(200))  # It accepts any login.
+            for namespace, password in (("other", "wrong"), ("team", "password")):
+                options = (
+                    "--authfile",
+                    auth_file,
+                    "--tls-verify=false",
+                    "-u",
+                    "user",
+                    "-p",
+                    password,
+                )
+                run("skopeo", "login", *options, f"{registry.host}/{namespace}")
+        with cluster(1, settings) as (node,):
+            name = f"{GatewayClient(node).address}/{registry.host.replace(':', '_')}/team/app:v1"
+            found = run("skopeo", "inspect", "--raw", "--tls-verify=false", f"docker://{name}")
+    assert found.encode() == manifest
+
+
 def test_bucket_sends_each_object_once_when_five_nodes_sync(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
