@@ -38,7 +38,7 @@ ALLOWED_API_PATHS = frozenset(
 )
 """The control API paths under `/v1/` that the console exposes."""
 ALLOWED_ENTRY_PATHS = frozenset(((), ("files",), ("history",), ("pin",), ("push",), ("rollback",)))
-"""The paths under `/v1/entries/{name}/` that the console exposes."""
+"""The paths under `/v1/entries/{name}/` that the console exposes, also as `entry/…?name=`."""
 
 _CONTENT_TYPES = {
     "html": "text/html; charset=utf-8",
@@ -94,6 +94,10 @@ class Console(Frontend):
                 first in ALLOWED_API_PATHS and tuple(more[1:]) in ALLOWED_ENTRY_PATHS
             ):
                 await self._forward_to_api(exchange, path=("v1", *request.path[2:]))
+            case ("api", "entry", *more) if tuple(more) in ALLOWED_ENTRY_PATHS:
+                # A browser removes the segments `.` and `..` from a path, even if they are escaped.
+                name = request.query.get("name", "")
+                await self._forward_to_api(exchange, path=("v1", "entries", name, *more))
             case ("save",) if request.method == "POST":
                 await self._handle_download(exchange)
             case () if request.path == ("",) or not request.has_trailing_slash:

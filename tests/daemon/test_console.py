@@ -1,4 +1,4 @@
-"""Tests for the web console's HTTP routes. For its page, see `test_console_browser.py`."""
+"""Tests for the web console's HTTP routes. For its page, see `test_console_*.py`."""
 
 from __future__ import annotations
 
@@ -96,6 +96,16 @@ def test_download_accepts_token_in_form_body(gateway: GatewayClient) -> None:
     saved = gateway("POST", "/ui/save", form, FORM)
     assert (saved.status, saved.body) == (200, b"data")
     assert saved.headers["content-disposition"] == "attachment; filename*=UTF-8''%C3%A4.bin"
+
+
+def test_entry_can_be_named_in_query(gateway: GatewayClient) -> None:
+    gateway("POST", "/ui/api/entries?name=..", b"data", OCTETS | bearer(WRITE_TOKEN))
+    for path in ("entry", "entry/history"):
+        found = gateway("GET", f"/ui/api/{path}?name=..", headers=bearer(READ_TOKEN))
+        assert parse_last_line(found)["name"] == ".."
+    assert gateway("GET", "/ui/api/entry", headers=bearer(READ_TOKEN)).status == 400
+    assert gateway("GET", "/ui/api/entry/content?name=..", headers=bearer(READ_TOKEN)).status == 404
+    assert gateway("DELETE", "/ui/api/entry?name=..", headers=bearer(READ_TOKEN)).status == 403
 
 
 @pytest.mark.parametrize("path", ["stop", "drain", "gc", "invites", "entries/x/content"])
