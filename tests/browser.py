@@ -11,6 +11,7 @@ import time
 from base64 import b64decode
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import IO, Any
@@ -39,7 +40,7 @@ class Page:
         page = next(one["targetId"] for one in targets if one["type"] == "page")
         attached = self.call("Target.attachToTarget", targetId=page, flatten=True)
         self._session = {"sessionId": attached["sessionId"]}
-        for domain in ("Page", "Runtime", "Log", "DOM"):
+        for domain in ("Page", "Runtime", "Log", "DOM", "Network"):
             self.call(f"{domain}.enable")
 
     def call(self, method: str, **params: Any) -> Any:
@@ -72,6 +73,12 @@ class Page:
     def open(self, url: str) -> None:
         """Navigate to `url` without waiting for the page to load."""
         self.call("Page.navigate", url=url)
+
+    def reload(self) -> None:
+        """Load the page again, and wait until the old one is gone."""
+        self.evaluate("window.isOld = true")
+        self.call("Page.reload")
+        self.wait_until("!window.isOld")
 
     def evaluate(self, script: str) -> Any:
         """Evaluate a JavaScript expression in the page and return its value."""
@@ -137,6 +144,27 @@ class Page:
         scheme = {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}
         self.call("Emulation.setEmulatedMedia", features=[scheme])
 
+    @contextmanager
+    def slow_link(self, *, latency_ms: int = 0, upload_bytes_per_s: int = -1) -> Iterator[None]:
+        """Emulate a slow network during the block. A rate of -1 means no limit."""
+        emulate = partial(
+            self.call, "Network.emulateNetworkConditions", offline=False, downloadThroughput=-1
+        )
+        emulate(latency=latency_ms, uploadThroughput=upload_bytes_per_s)
+        try:
+            yield
+        finally:
+            emulate(latency=0, uploadThroughput=-1)
+
+    @contextmanager
+    def blocked_urls(self, pattern: str) -> Iterator[None]:
+        """Fail the requests that match the wildcard `pattern` during the block."""
+        self.call("Network.setBlockedURLs", urls=[pattern])
+        try:
+            yield
+        finally:
+            self.call("Network.setBlockedURLs", urls=[])
+
     def save_screenshot(self, path: Path) -> None:
         """Save a PNG screenshot to `path`."""
         path.write_bytes(b64decode(self.call("Page.captureScreenshot")["data"]))
@@ -144,7 +172,7 @@ class Page:
 
 @contextmanager
 def open_browser(directory: Path) -> Iterator[Page]:
-    """Run Chromium with its profile and downloads in `folder`.
+    """Run Chromium with its profile and downloads in `directory`.
 
     Skip the test if Chromium is not installed.
     """
@@ -152,7 +180,8 @@ def open_browser(directory: Path) -> Iterator[Page]:
         pytest.skip("chromium is not installed")
     command = [
         program, "--headless", "--no-sandbox", "--disable-gpu", "--remote-debugging-pipe",
-        "--no-first-run", "--disable-background-networking", "--hide-scrollbars",
+        "--no-first-run", "--disable-background-networking", "--disable-component-update",
+        "--disable-sync", "--disable-quic", "--hide-scrollbars",
         f"--user-data-dir={directory / 'profile'}", "about:blank",
     ]  # fmt: skip
     child_read_fd, command_pipe = os.pipe()

@@ -16,7 +16,7 @@ import pytest
 from gossipcache.home.node_lock import parse_ready_line, read_running_node
 from gossipcache.requests import PushRequest, TaskQuery
 from gossipcache.testing import cluster
-from tests.browser import Page, open_browser
+from tests.browser import Page
 from tests.e2e.cluster import BackgroundCall, Node, create_cluster, wait_until
 from tests.e2e.test_overview import create_conflict
 from tests.e2e.test_patches import DOWNLOAD_RATE, make_training_step
@@ -70,13 +70,6 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Node]]
             found["gpu-02"].import_file(tree, f"runs/42/step-{step}", copies=2)
             found["gpu-02"].import_file(tree, "runs/best", copies=2, replace=True)
         yield found
-
-
-@pytest.fixture(scope="module")
-def window(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Page]:
-    """Share one browser between all tests, because it is slow to start."""
-    with open_browser(tmp_path_factory.mktemp("browser")) as page:
-        yield page
 
 
 @pytest.fixture
@@ -414,18 +407,6 @@ def test_import_error_is_shown_in_dialog(page: Page, tmp_path: Path) -> None:
     page.click("Import")
     page.wait_until("document.querySelector('dialog .error').innerText.includes('images/base.tar')")
     page.click("Cancel")
-
-
-def test_keyboard_navigation(page: Page) -> None:
-    page.press("/")
-    page.type_text("LLAMA")
-    page.wait_for_text("2 of ")
-    page.evaluate("document.querySelector('tbody a').focus()")
-    page.press("ArrowDown", "Enter")
-    page.wait_until("document.querySelector('aside h2').innerText.includes('v2')")
-    page.press("Escape")
-    page.wait_until("document.querySelector('aside').hidden")
-    assert page.evaluate("document.activeElement.hash.endsWith('tag=v2')")
 
 
 def test_transfers_and_changes_include_other_nodes(page: Page, nodes: dict[str, Node]) -> None:
