@@ -1,6 +1,8 @@
 // A client for the node's control API; see docs/reference/control-api.md.
 
 const TOKEN = "gossipcache-token";
+const POLL_TIMEOUT_MS = 45000; // The node gives up sooner, so only a dead connection takes this long.
+const TOO_LONG_STATUSES = [414, 431]; // These come without a JSON body.
 
 export class NodeError extends Error {
   constructor({ code, message, hint }) {
@@ -25,16 +27,20 @@ function target(path, query) {
 }
 
 function headers() {
+  // Every token is ASCII. The browser would reject other text in a header as if the network had failed.
+  if (!/^\p{ASCII}*$/u.test(token.get())) throw new NodeError({ code: "token", message: "invalid token", hint: "" });
   return token.get() ? { Authorization: `Bearer ${token.get()}` } : {};
 }
 
 // Return the JSON response. In a streamed response the last line is the result, and the others go to `onProgress`.
-export async function call(method, path, { query = {}, body, onProgress } = {}) {
+// Polls pass a `signal`, and have a timeout.
+export async function call(method, path, { query = {}, body, onProgress, signal } = {}) {
+  const options = { method, headers: headers(), body: body && JSON.stringify(body), credentials: "omit" };
+  if (signal) options.signal = AbortSignal.any([signal, AbortSignal.timeout(POLL_TIMEOUT_MS)]);
+  let response;
   let text = "";
   try {
-    const response = await fetch(target(path, query), {
-      method, headers: headers(), body: body && JSON.stringify(body), credentials: "omit",
-    });
+    response = await fetch(target(path, query), options);
     const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
     for (;;) {
       const { value, done } = await reader.read();
@@ -45,12 +51,14 @@ export async function call(method, path, { query = {}, body, onProgress } = {}) 
   } catch {
     throw new NodeError(UNREACHABLE);
   }
+  if (TOO_LONG_STATUSES.includes(response.status)) throw new NodeError({ code: "usage", message: "the name, tag or token is too long", hint: "" });
   return result(text);
 }
 
 // Upload a file. `onProgress` receives the number of bytes sent so far.
 export function upload(query, file, onProgress, signal) {
   return new Promise((resolve, reject) => {
+    signal.throwIfAborted();
     const request = new XMLHttpRequest(); // fetch() does not report upload progress.
     request.open("POST", target("entries", query));
     for (const [name, value] of Object.entries(headers())) request.setRequestHeader(name, value);
@@ -64,14 +72,24 @@ export function upload(query, file, onProgress, signal) {
       }
     };
     request.onerror = () => reject(new NodeError(UNREACHABLE));
-    request.onabort = () => reject(new NodeError({ code: "interrupted", message: "the import was cancelled", hint: "" }));
+    request.onabort = () => reject(signal.reason);
     signal.addEventListener("abort", () => request.abort());
     request.send(file);
   });
 }
 
-export function entryPath(entry, part = "") {
-  return `entries/${encodeURIComponent(entry.name)}${part && `/${part}`}`;
+// Call the API for one entry. The name goes in the query, because browsers remove `.` and `..` from a path.
+export function callEntry(method, { name, tag }, part = "", options = {}) {
+  return call(method, part ? `entry/${part}` : "entry", { ...options, query: { name, tag, ...options.query } });
+}
+
+// `stat` also describes a folder, and a path inside a directory.
+export function isEntry(stat) {
+  return !stat.path && stat.kind !== "folder";
+}
+
+export function makeChangedError() {
+  return new NodeError({ code: "conflict", message: "it has changed since it was shown, so nothing was done", hint: "cancel, and look at it again" });
 }
 
 function takeProgress(text, onProgress) {

@@ -13,8 +13,8 @@ export function frame() {
   return [scrollableTable("changes", ["Age", "Machine", "Change", "Name", "Digest"], rows, rest)];
 }
 
-export async function refresh() {
-  const { changes, silent } = await call("GET", "changes");
+export async function refresh(_query, signal) {
+  const { changes, silent } = await call("GET", "changes", { signal });
   show(rows, ...changes.map(row));
   show(rest, incompleteWarning("changes", silent), changes.length ? null : h("p", { class: "empty" }, "No changes yet."));
 }

@@ -20,6 +20,16 @@ export function h(tag, attributes = {}, ...children) {
 // are reused to preserve focus. That discards the listeners in `fresh`, so content that is refreshed
 // uses links and `data-do` instead.
 export function show(parent, ...fresh) {
+  const focused = document.activeElement;
+  const hadFocus = parent.contains(focused);
+  reconcile(parent, fresh);
+  if (!hadFocus || focused === document.activeElement) return;
+  // Moving an element blurs it. If it is gone, the keyboard continues from its container.
+  const successor = focused.isConnected ? focused : parent.closest("[tabindex]");
+  successor?.focus({ preventScroll: true });
+}
+
+function reconcile(parent, fresh) {
   const keyed = new Map();
   for (const child of parent.children) if (child.dataset.key) keyed.set(child.dataset.key, child);
   let at = parent.firstChild;
@@ -47,7 +57,23 @@ function update(old, next) {
   }
   for (const { name } of [...old.attributes]) if (!next.hasAttribute(name)) old.removeAttribute(name);
   for (const { name, value } of next.attributes) old.setAttribute(name, value);
-  show(old, ...next.childNodes);
+  reconcile(old, [...next.childNodes]);
+}
+
+// Have the current view load its data again.
+export function announceChange() {
+  dispatchEvent(new Event("changed"));
+}
+
+// Return a function that tells whether a text has all the words of `search`.
+// It ignores case, and whether accents are composed, which differs between operating systems.
+export function createMatcher(search) {
+  const fold = (text) => text.toLowerCase().normalize("NFC");
+  const words = fold(search).split(/\s+/);
+  return (text) => {
+    const folded = fold(text);
+    return words.every((word) => folded.includes(word));
+  };
 }
 
 // Formatting
@@ -95,6 +121,10 @@ export function node({ node: id, name: called }) {
 export function safeText(text, attributes = {}) {
   const shown = text.replace(/[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu, (one) => `\\u{${one.codePointAt(0).toString(16)}}`);
   return h("bdi", { title: shown, ...attributes }, shown);
+}
+
+export function entryTitle({ name, tag }) {
+  return h("strong", {}, safeText(tag ? `${name} tag ${tag}` : name));
 }
 
 // Render a link to an entry, followed by its tag.

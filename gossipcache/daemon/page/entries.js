@@ -1,9 +1,9 @@
 // The Files view: a table of the entries under a prefix, with a details panel for the selected one.
 
 import { call } from "./api.js";
-import { address, age, bytes, formatCount, h, incompleteWarning, named, node, safeText, show } from "./elements.js";
-import { importFile } from "./actions.js";
+import { address, age, announceChange, bytes, createMatcher, formatCount, h, incompleteWarning, named, node, safeText, show } from "./elements.js";
 import { draw as drawEntry } from "./entry.js";
+import { importFile } from "./uploads.js";
 
 const MAX_ENTRIES = 20000; // Beyond this many entries, search falls back to a prefix query on the node.
 const PAGE_ROWS = 200; // Rows rendered initially, and added by each "Show more".
@@ -21,6 +21,7 @@ const COLUMNS = {
 let search, breadcrumbs, summary, head, rows, rest, panel;
 let prefix = ""; // Empty, or ends with a slash.
 let entries = [];
+let isLoaded = false; // Whether `entries` is a response for `prefix`.
 let isComplete = true;
 let silent = [];
 let order = "name";
@@ -30,57 +31,75 @@ let chosen = null;
 
 export function frame() {
   search = h("input", { type: "search", placeholder: "Search files  /", "aria-label": "Search files", autocomplete: "off",
-    spellcheck: "false", oninput: onSearch });
+    spellcheck: "false", oninput: onSearch, onkeydown: onArrowKey });
   summary = h("span", { class: "summary", role: "status" });
   breadcrumbs = h("div", { class: "breadcrumbs", role: "navigation", "aria-label": "Prefix" });
   head = h("tr");
   rows = h("tbody");
   rest = h("div", { class: "rest" });
-  panel = h("aside", { "aria-label": "File details", hidden: true });
-  const table = h("table", { class: "entries", onkeydown: onKey }, h("thead", { onclick: onSort }, head), rows);
+  panel = h("aside", { "aria-label": "File details", tabindex: -1, hidden: true });
+  const table = h("table", { class: "entries", tabindex: -1 }, h("thead", { onclick: onSort }, head), rows);
+  chosen = null;
   return [h("div", { class: "columns" },
     h("section", { class: "list" },
       h("div", { class: "toolbar" }, search, summary, h("button", { class: "primary write", onclick: () => importFile(prefix) }, "Import…")),
       breadcrumbs,
-      h("div", { class: "scroll" }, table, rest)),
+      h("div", { class: "scroll", onkeydown: onArrowKey }, table, rest)),
     panel)];
 }
 
-export async function refresh(query) {
+export async function refresh(query, signal) {
+  const previous = chosen;
   chosen = query.has("name") ? { name: query.get("name"), tag: query.get("tag") ?? "" } : null;
   if (prefix !== (query.get("prefix") ?? "")) {
     prefix = query.get("prefix") ?? "";
     entries = entries.filter((entry) => entry.name.startsWith(prefix));
+    isLoaded = false;
     search.value = "";
     drawn = PAGE_ROWS;
   }
   draw();
-  await Promise.all([drawEntry(panel, chosen), load()]);
+  const drawing = drawEntry(panel, chosen, signal);
+  if (previous && !chosen) focusRow(previous);
+  await Promise.all([drawing, load(signal)]);
 }
 
-async function load() {
+async function load(signal) {
   const typed = isComplete ? "" : search.value.trim();
-  const { entries: found } = await call("GET", "mirrored", { query: { prefix: prefix + typed } });
-  let page = { next: ["", ""] };
-  for (let after = {}; page.next && found.length < MAX_ENTRIES; after = { after_name: page.next[0], after_tag: page.next[1] }) {
-    page = await call("GET", "entries", { query: { all: true, prefix: prefix + typed, ...after } });
-    found.push(...page.entries);
-    if (found.length > entries.length) {
-      entries = found;
-      draw();
-    }
-    if (!page.next) break;
+  const found = [];
+  const lastPages = [];
+  // The node compares bytes, so we ask for each way to encode accents.
+  for (const start of new Set([typed, typed.normalize("NFC"), typed.normalize("NFD")])) {
+    lastPages.push(await loadPages(prefix + start, found, signal));
   }
   entries = found;
-  isComplete = !typed && !page.next;
-  silent = page.silent;
+  isLoaded = true;
+  isComplete = !typed && !lastPages[0].next;
+  silent = lastPages[0].silent;
   draw();
+}
+
+// Append the entries whose names begin with `start` to `found`, and return the last page.
+async function loadPages(start, found, signal) {
+  const mirrored = await call("GET", "mirrored", { query: { prefix: start }, signal });
+  found.push(...mirrored.entries);
+  let after = {};
+  for (;;) {
+    const page = await call("GET", "entries", { query: { all: true, prefix: start, ...after }, signal });
+    found.push(...page.entries);
+    if (!page.next || found.length >= MAX_ENTRIES) return page;
+    if (found.length > entries.length) {
+      entries = [...found];
+      draw();
+    }
+    after = { after_name: page.next[0], after_tag: page.next[1] };
+  }
 }
 
 function onSearch() {
   drawn = PAGE_ROWS;
   draw();
-  if (!isComplete) dispatchEvent(new Event("changed"));
+  if (!isComplete) announceChange();
 }
 
 function onSort(event) {
@@ -91,36 +110,38 @@ function onSort(event) {
   draw();
 }
 
-// The arrow keys move between rows, and Escape closes the details panel.
-function onKey(event) {
-  const step = { ArrowDown: "nextElementSibling", ArrowUp: "previousElementSibling" }[event.key];
-  let next = event.target.closest("tbody a") && event.target.closest("tr")[step];
-  while (next && !next.querySelector("a")) next = next[step];
-  const link = next?.querySelector("a");
-  if (!link) return;
+// The arrow keys move between the search box, the rows and "Show more".
+function onArrowKey(event) {
+  const step = { ArrowDown: 1, ArrowUp: -1 }[event.key];
+  if (!step || event.isComposing) return;
+  const stops = [search, ...rows.querySelectorAll("a"), ...rest.querySelectorAll("button")];
+  const position = Math.max(0, stops.indexOf(event.target)); // The table and its head count as the top.
   event.preventDefault();
-  link.focus();
+  stops[position + step]?.focus();
 }
 
 addEventListener("keydown", (event) => {
-  if (event.key === "Escape" && chosen && !document.querySelector("dialog")) close();
+  const isPanelOpen = chosen !== null && panel.isConnected;
+  if (event.key === "Escape" && isPanelOpen && !document.querySelector("dialog")) location.hash = address({ prefix });
 });
 
-function close() {
-  const { name, tag } = chosen;
-  location.hash = address({ prefix });
-  [...rows.querySelectorAll("a")].find((link) => link.hash === address({ prefix, name, tag }))?.focus();
+// Focus the row of an entry, or the table if it has none.
+function focusRow({ name, tag }) {
+  const wanted = address({ prefix, name, tag });
+  const link = [...rows.querySelectorAll("a")].find((one) => one.hash === wanted);
+  (link ?? rows.parentElement).focus();
 }
 
 function draw() {
-  const words = search.value.toLowerCase().split(/\s+/).filter(Boolean);
-  const found = words.length ? entries.filter((entry) => matchesSearch(entry, words)) : [...entries];
+  const isSearching = search.value.trim() !== "";
+  const matches = createMatcher(search.value);
+  const found = isSearching ? entries.filter((entry) => matches(`${entry.name} ${entry.tag} ${entry.publisher.name}`)) : [...entries];
   const { compare } = COLUMNS[order];
-  const items = words.length ? found : groupByPrefix(found);
+  const items = isSearching ? found : groupByPrefix(found);
   items.sort((a, b) => Boolean(b.members) - Boolean(a.members) || (isReversed ? compare(b, a) : compare(a, b)));
   const size = found.reduce((sum, entry) => sum + entry.size, 0);
-  const count = words.length && isComplete ? `${found.length.toLocaleString("en")} of ${formatCount(entries.length, "name")}` : countKinds(found);
-  show(summary, `${count}${isComplete ? "" : " and more"} · ${bytes(size)}`);
+  const count = isSearching && isComplete ? `${found.length.toLocaleString("en")} of ${formatCount(entries.length, "name")}` : countKinds(found);
+  show(summary, isLoaded ? `${count}${isComplete ? "" : " and more"} · ${bytes(size)}` : "Loading…");
   show(head, ...Object.entries(COLUMNS).map(([column, { title }]) => h("th", {
     scope: "col", class: column, "aria-sort": column === order ? (isReversed ? "descending" : "ascending") : null,
   }, h("button", { "data-do": column }, title))));
@@ -151,7 +172,7 @@ function renderBreadcrumbs() {
 
 function notes(found) {
   const elements = [incompleteWarning("files", silent)];
-  if (!found.length) elements.push(search.value || prefix ? h("p", { class: "empty" }, "No matching files.") : empty());
+  if (isLoaded && !found.length) elements.push(search.value || prefix ? h("p", { class: "empty" }, "No matching files.") : empty());
   if (found.length > drawn) {
     elements.push(h("button", { class: "more", "data-key": "more", onclick: () => { drawn += PAGE_ROWS; draw(); } },
       `Show more (${(found.length - drawn).toLocaleString("en")} left)`));
@@ -204,11 +225,6 @@ function countKinds(all) {
   if (directory) counts.push(formatCount(directory.length, "directory", "directories"));
   if (mirrored) counts.push(formatCount(mirrored.length, "mirrored", "mirrored"));
   return counts.join(", ") || "0 files";
-}
-
-function matchesSearch(entry, words) {
-  const text = `${entry.name} ${entry.tag} ${entry.publisher.name}`.toLowerCase();
-  return words.every((word) => text.includes(word));
 }
 
 function compareText(a, b) {

@@ -1,17 +1,22 @@
 // The details panel for one entry: its metadata, copies, versions and files.
 
-import { call, entryPath } from "./api.js";
-import { address, age, bytes, currentPrefix, formatCount, h, node, safeText, show } from "./elements.js";
+import { callEntry, isEntry } from "./api.js";
+import { address, age, announceChange, bytes, currentPrefix, formatCount, h, node, safeText, show } from "./elements.js";
 import * as actions from "./actions.js";
 import { fail, renderError, sentence } from "./dialogs.js";
+import { save } from "./downloads.js";
+import { replace } from "./uploads.js";
 
 const MAX_FILES = 500;
 
+const NOT_AN_ENTRY = { code: "not_found", message: "no file or directory is imported under this name", hint: "" };
+
 const ACTIONS = {
-  save: { title: "Download", run: actions.save },
-  replace: { title: "Replace…", run: actions.replace, needsWrite: true },
+  save: { title: "Download", run: save },
+  replace: { title: "Replace…", run: replace, needsWrite: true },
   push: { title: "Push…", run: actions.push, needsWrite: true },
   pin: { title: "Pin", run: actions.pin, needsWrite: true },
+  rollback: { title: "Roll back…", run: actions.rollBack, needsWrite: true },
   remove: { title: "Delete…", run: actions.remove, needsWrite: true },
 };
 
@@ -20,33 +25,41 @@ let listing = {}; // The files of the directory with this digest, which never ch
 let requestedDigest = null;
 
 // Render `entry` in `panel`, or hide the panel if `entry` is null.
-export async function draw(panel, entry) {
-  panel.hidden = entry === null;
-  if (entry === null) return;
+export async function draw(panel, entry, signal) {
   const key = JSON.stringify(entry);
   if (panel.dataset.entry !== key) {
     panel.dataset.entry = key;
-    panel.onclick = act;
-    shown = null;
-    panel.replaceChildren(...title(entry), h("p", { class: "faint" }, "Loading…"));
-    panel.scrollTop = 0;
+    select(panel, entry);
   }
-  const query = { tag: entry.tag };
-  const [found, past] = await Promise.allSettled([
-    call("GET", entryPath(entry), { query }), call("GET", entryPath(entry, "history"), { query }),
-  ]);
-  if (panel.dataset.entry !== key) return; // The selection changed while we were waiting.
+  if (entry === null) return;
+  const [found, past] = await Promise.allSettled([loadStat(entry, signal), callEntry("GET", entry, "history", { signal })]);
+  if (signal.aborted) return;
+  const [stat, history] = [found.value, past.value];
   // Without a holder, only the history says which version this is.
-  const latest = past.value?.versions.at(-1);
-  const recorded = latest && { ...entry, holders: [], digest: latest.digest, version: latest.version, recordVersion: latest.version };
-  shown = found.value ? { ...found.value, recordVersion: latest?.version } : recorded;
-  const details = () => [...title(entry), ...(found.value ? about(found.value) : missing(found.reason)),
-    ...(past.value ? versions(past.value.versions) : []), ...files(found.value)];
+  shown = { ...entry, holders: [], digest: history?.versions.at(-1)?.digest, ...stat, history };
+  const details = () => [...title(entry), ...(stat ? about(shown) : missing(found.reason, history)),
+    ...(history ? versions(history) : []), ...files(stat)];
   show(panel, ...details());
-  if (found.value && needsListing(found.value)) {
-    await loadListing(found.value);
-    if (panel.dataset.entry === key) show(panel, ...details());
+  if (stat && needsListing(stat)) {
+    await loadListing(stat, signal);
+    if (!signal.aborted) show(panel, ...details());
   }
+}
+
+function select(panel, entry) {
+  shown = null;
+  panel.hidden = entry === null;
+  if (entry === null) return;
+  panel.onclick = act;
+  panel.replaceChildren(...title(entry), h("p", { class: "faint" }, "Loading…"));
+  panel.scrollTop = 0;
+  panel.focus();
+}
+
+async function loadStat(entry, signal) {
+  const stat = await callEntry("GET", entry, "", { signal });
+  if (!isEntry(stat)) throw NOT_AN_ENTRY; // The actions would apply to the directory that contains it.
+  return stat;
 }
 
 // Listing a directory that is not cached starts a download, which may evict other files, so the
@@ -55,24 +68,32 @@ function needsListing({ kind, digest, local }) {
   return kind !== "file" && listing.digest !== digest && (local.complete || requestedDigest === digest);
 }
 
-async function loadListing({ name, tag, digest }) {
-  requestedDigest = null;
+async function loadListing(entry, signal) {
+  const { digest } = entry;
   try {
-    const response = await call("GET", entryPath({ name }, "files"), { query: { tag, digest, timeout_s: 10 } });
+    const response = await callEntry("GET", entry, "files", { query: { digest, timeout_s: 10 }, signal });
     listing = { digest, files: response.files };
   } catch (error) {
+    if (signal.aborted) return; // The next refresh asks again.
     fail(error);
   }
+  requestedDigest = null;
 }
 
-function act(event) {
+async function act(event) {
   const { do: chosen, path } = event.target.closest("button")?.dataset ?? {};
   if (!chosen || !shown) return;
-  if (chosen === "rollback") actions.rollBack(shown);
-  else if (chosen === "list") {
+  if (chosen === "list") {
     requestedDigest = shown.digest;
-    dispatchEvent(new Event("changed"));
-  } else ACTIONS[chosen].run(shown, path);
+    announceChange();
+    return;
+  }
+  try {
+    await ACTIONS[chosen].run(shown, path);
+  } catch (error) {
+    if (!error.code) throw error;
+    fail(error);
+  }
 }
 
 function title(entry) {
@@ -80,10 +101,10 @@ function title(entry) {
     h("a", { class: "close", href: address({ prefix: currentPrefix() }), "aria-label": "Close" }, "×"))];
 }
 
-function missing(error) {
+function missing(error, history) {
   const isLost = error.code === "unreachable"; // The content may be lost for good, so allow deleting the entry.
   return [h("p", { class: "error" }, ...renderError(error)),
-    isLost ? h("div", { class: "actions" }, button("remove")) : null];
+    isLost && history ? h("div", { class: "actions" }, button("remove")) : null];
 }
 
 function button(key, entry) {
@@ -91,6 +112,12 @@ function button(key, entry) {
   return h("button", {
     "data-do": key, "data-key": key, class: `${needsWrite ? "write" : ""} ${key === "remove" ? "danger" : ""}`,
   }, key === "pin" && entry.local.pinned ? "Unpin" : title);
+}
+
+// Only with the history can a change be limited to the version that is shown.
+function listActions({ kind, history }) {
+  if (!history) return ["save", "push", "pin"];
+  return kind === "tree" ? ["save", "push", "pin", "remove"] : ["save", "replace", "push", "pin", "remove"];
 }
 
 function about(entry) {
@@ -103,9 +130,8 @@ function about(entry) {
     Record: h("span", {}, ...[entry.owner, ...entry.replicas].filter(Boolean).flatMap((id, at) => [at ? ", " : "", called(id)])),
     Expires: entry.expires_at ? new Date(entry.expires_at * 1000).toLocaleString() : "never",
   };
-  const offered = Object.keys(ACTIONS).filter((key) => key !== "replace" || entry.kind !== "tree");
   return [
-    h("div", { class: "actions" }, ...offered.map((key) => button(key, entry))),
+    h("div", { class: "actions" }, ...listActions(entry).map((key) => button(key, entry))),
     ...entry.warnings.map((text) => h("p", { class: "note" }, sentence(text))),
     h("dl", {}, ...Object.entries(facts).flatMap(([term, fact]) => [h("dt", {}, term), h("dd", {}, fact)])),
     h("h3", {}, `Copies (${entry.holders.filter((one) => one.complete).length})`),
@@ -121,15 +147,12 @@ function holder(one, entry) {
     one.complete ? null : h("progress", { max: entry.pieces, value: one.pieces }), h("span", { class: "number" }, said));
 }
 
-function versions(all) {
+function versions({ versions: all, current, previous }) {
   const newestFirst = all.toReversed();
-  const [current] = newestFirst;
-  // Only the previous content is retained, and a deletion removes that too.
-  const previous = current?.digest ? newestFirst.find((one) => one.digest !== current.digest) : null;
   return [h("h3", {}, "Versions"), h("ol", { class: "versions" }, ...newestFirst.map((one) => h("li", { "data-key": one.version },
     h("span", { title: `version ${one.version}` }, one.digest ? "written by " : "deleted by ", safeText(one.publisher_name, { title: one.publisher })),
-    one.digest && one === current ? h("span", { class: "tag" }, "current") : null,
-    one.digest && one === previous ? h("button", { class: "primary write", "data-do": "rollback" }, "Roll back…") : null,
+    one.version === current ? h("span", { class: "tag" }, "current") : null,
+    current !== null && one.version === previous ? button("rollback") : null,
     h("span", { class: "number" }, age(one.at, " ago")), one.digest ? h("code", {}, one.digest) : null)))];
 }
 

@@ -1,106 +1,72 @@
-// The entry point: sign in, route by URL fragment, and refresh the current view periodically.
+// The entry point: route by URL fragment, and keep the header and the current view up to date.
 
-import { call, token } from "./api.js";
 import * as changes from "./changes.js";
-import { formatCount, h, node, safeText, show } from "./elements.js";
+import { renderError } from "./dialogs.js";
+import { duration, h, show } from "./elements.js";
+import * as entries from "./entries.js";
+import * as health from "./health.js";
 import * as members from "./members.js";
 import * as overview from "./overview.js";
-import { fail, form } from "./dialogs.js";
-import * as entries from "./entries.js";
+import { Poller } from "./poller.js";
+import { isSigningIn, loadPermission, signInIfRefused } from "./session.js";
 import * as transfers from "./transfers.js";
 
 const VIEWS = { overview, entries, transfers, changes, members };
-const REFRESH_INTERVAL_MS = 2000;
-const REFRESH_BACKOFF_FACTOR = 20; // Refresh slow views less often, so that loading takes at most 1/20 of the time.
+const BACKOFF_FACTOR = 20; // Refresh slow views less often, to spare the node.
+const STALENESS_CHECK_INTERVAL_MS = 1000;
 
 const main = document.querySelector("#main");
-let wake = () => {};
+// The header has its own poller, so that a slow view cannot hide a failure.
+const headerPoller = createPoller((signal) => Promise.all([loadPermission(signal), health.refresh(signal)]));
+const viewPoller = createPoller((signal) => getView().refresh(parseFragment().query, signal));
 
-function place() {
+function createPoller(load) {
+  const poller = new Poller((signal) => signInIfRefused(() => load(signal), () => {
+    poller.reset();
+    poller.restart();
+  }));
+  return poller;
+}
+
+function parseFragment() {
   const [path, query = ""] = location.hash.slice(2).split("?");
-  return { view: VIEWS[path] ?? overview, path: VIEWS[path] ? path : "overview", query: new URLSearchParams(query) };
+  return { path: Object.hasOwn(VIEWS, path) ? path : "overview", query: new URLSearchParams(query) };
 }
 
-async function signIn(problem) {
-  token.forget();
-  await form({
-    title: "Sign in",
-    about: "Enter an access token for this gateway. It is stored only until you close this tab.",
-    problem,
-    fields: [h("label", {}, "Token", h("input", { name: "token", type: "password", required: true, autocomplete: "current-password" }))],
-    submit: "Sign in",
-    mayCancel: false,
-    run: async (values) => {
-      token.set(values.get("token").trim());
-      await loadPermission();
-    },
-  });
+function getView() {
+  return VIEWS[main.dataset.view];
 }
 
-async function loadPermission() {
-  try {
-    const { permission } = await call("GET", "permission");
-    document.documentElement.dataset.permission = permission; // The stylesheet hides actions that this token does not permit.
-  } catch (error) {
-    if (error.code !== "away") token.forget();
-    if (error.code === "token") Object.assign(error, { message: "invalid token", hint: "use a token from the --gateway-tokens file" });
-    throw error;
+function route() {
+  const { path } = parseFragment();
+  for (const link of document.querySelectorAll("nav a")) link.ariaCurrent = link.hash === `#/${path}` ? "page" : null;
+  if (main.dataset.view !== path) {
+    main.dataset.view = path;
+    main.replaceChildren(...getView().frame());
+    viewPoller.reset();
   }
-  document.querySelector("#sign-out").hidden = !token.get();
+  viewPoller.restart();
 }
 
-async function showHealth() {
-  const [{ members: all }, health, status] = await Promise.all([
-    call("GET", "members"), call("GET", "overview", { query: { schedulers_only: true } }), call("GET", "status")]);
-  const problems = [...health.problems, ...health.copy_warnings, ...health.build_problems];
-  const away = all.filter((one) => one.state === "dead" || one.state === "suspect");
-  const alive = all.filter((one) => one.state === "alive").length;
-  const state = away.length || problems.length ? "warn" : "good";
-  document.title = `${status.name} · gossipcache`;
-  show(document.querySelector("#health"),
-    h("span", { class: `dot ${state}` }),
-    h("span", {}, away.length ? `${alive} of ${formatCount(alive + away.length, "machine")} online` : `${formatCount(alive, "machine")} online`),
-    h("span", { class: "here" }, "on ", node({ node: status.id, name: status.name })));
-  show(document.querySelector("#notes"),
-    ...problems.map((one) => h("p", { class: "note" }, h("strong", {}, safeText(one.message)), safeText(one.hint))));
+function showStaleness() {
+  if (isSigningIn()) return; // We are waiting for the user, and not for the node.
+  if (headerPoller.isStale) health.showUnknown(headerPoller);
+  const { isStale, error, ageSeconds } = viewPoller;
+  document.querySelector("#stale").hidden = !isStale;
+  show(document.querySelector("#stale p"), h("strong", {}, "This view is out of date. "),
+    ...(error ? renderError(error) : [`Nothing has arrived for ${duration(ageSeconds)}.`]));
 }
 
-function showUnreachable(error) {
-  show(document.querySelector("#health"), h("span", { class: "dot bad" }), h("span", {}, error.message));
-}
-
-async function run() {
-  for (;;) {
-    const { view, path, query } = place();
-    const begun = performance.now();
-    for (const link of document.querySelectorAll("nav a")) {
-      if (link.hash === `#/${path}`) link.setAttribute("aria-current", "page");
-      else link.removeAttribute("aria-current");
-    }
-    if (main.dataset.view !== path) {
-      main.dataset.view = path;
-      main.replaceChildren(...view.frame());
-    }
-    const changed = new Promise((resolve) => { wake = resolve; });
-    let elapsed = 0;
-    try {
-      await Promise.all([showHealth(), view.refresh(query).finally(() => { elapsed = performance.now() - begun; })]);
-    } catch (error) {
-      if (error.code === "token") await signIn("The token is no longer valid.");
-      else if (error.code === "away") showUnreachable(error);
-      else fail(error);
-    }
-    const pause = Math.max(REFRESH_INTERVAL_MS, (view.backoffFactor ?? REFRESH_BACKOFF_FACTOR) * elapsed);
-    await Promise.race([changed, new Promise((resolve) => setTimeout(resolve, pause))]);
-    if (document.hidden) await new Promise((resolve) => document.addEventListener("visibilitychange", resolve, { once: true }));
-  }
-}
-
-addEventListener("hashchange", () => wake());
-addEventListener("changed", () => wake());
-document.querySelector("#sign-out").addEventListener("click", () => {
-  token.forget();
-  location.reload();
+addEventListener("hashchange", route);
+addEventListener("changed", () => viewPoller.restart());
+document.querySelector("#stale button").addEventListener("click", () => {
+  headerPoller.restart();
+  viewPoller.restart();
+  main.focus(); // The button is about to disappear.
+});
+document.querySelector(".skip").addEventListener("click", (event) => {
+  event.preventDefault(); // The fragment selects the view, so it has to stay.
+  main.focus();
 });
 addEventListener("keydown", (event) => {
   const isTyping = event.target.closest("input, textarea, select, dialog");
@@ -111,10 +77,7 @@ addEventListener("keydown", (event) => {
   }
 });
 
-try {
-  await loadPermission();
-} catch (error) {
-  if (error.code === "token") await signIn();
-  else fail(error);
-}
-run();
+route();
+headerPoller.run({ onSettled: showStaleness });
+viewPoller.run({ getBackoffFactor: () => getView().backoffFactor ?? BACKOFF_FACTOR, onSettled: showStaleness });
+setInterval(showStaleness, STALENESS_CHECK_INTERVAL_MS);

@@ -14,8 +14,8 @@ export function frame() {
   return [overview, scrollableTable("members", ["Machine", "State", "Build", "Zone", "Role", "Records", "Address"], rows)];
 }
 
-export async function refresh() {
-  const [{ members }, ring, local] = await Promise.all([call("GET", "members"), call("GET", "ring"), call("GET", "status")]);
+export async function refresh(_query, signal) {
+  const [{ members }, ring, local] = await Promise.all(["members", "ring", "status"].map((path) => call("GET", path, { signal })));
   members.sort((a, b) => describeState(b).rank - describeState(a).rank || a.zone.localeCompare(b.zone)
     || a.name.localeCompare(b.name, "en", { numeric: true }));
   const shares = new Map(ring.schedulers.map((one, at) => [one.id, { ...one, colour: at % COLOURS }]));

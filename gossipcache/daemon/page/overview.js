@@ -2,7 +2,7 @@
 // The cards come last, so that they never push the machines off a laptop's screen.
 
 import { call } from "./api.js";
-import { bytes, duration, formatCount, h, named, safeText, scrollableTable, show } from "./elements.js";
+import { bytes, createMatcher, duration, formatCount, h, named, safeText, scrollableTable, show } from "./elements.js";
 import { STATES, describeState, renderBuild } from "./machine.js";
 
 export const backoffFactor = 2; // A slow response means a slow member, not a busy node.
@@ -53,9 +53,9 @@ export function frame() {
   return [tiles, toolbar, table, cards];
 }
 
-export async function refresh() {
+export async function refresh(_query, signal) {
   if (isDiskDue) measureDisk(); // We do not wait for it, because a hung disk must not hide the machines.
-  const [overview, local] = await Promise.all([call("GET", "overview"), call("GET", "status")]);
+  const [overview, local] = await Promise.all([call("GET", "overview", { signal }), call("GET", "status", { signal })]);
   localBuild = local.build;
   const interval = overview.traffic_interval_s;
   members = overview.members.map((one) => describe(one, interval));
@@ -73,7 +73,7 @@ export async function refresh() {
 async function measureDisk() {
   isDiskDue = false;
   disk = await call("GET", "usage", { query: { summary: true } }).catch(() => null);
-  setTimeout(() => { isDiskDue = true; }, DISK_INTERVAL_MS);
+  setTimeout(() => { isDiskDue = true; }, disk ? DISK_INTERVAL_MS : 0);
 }
 
 function describe(member, interval) {
@@ -211,11 +211,9 @@ function plot(series, top) {
 // The table
 
 function showRows() {
-  const words = search.value.toLowerCase().split(/\s+/);
-  const found = members.filter((one) => {
-    const text = [one.name, one.zone, one.status.text, one.release, one.build, one.is_scheduler ? "scheduler" : "peer"].join(" ").toLowerCase();
-    return words.every((word) => text.includes(word));
-  });
+  const matches = createMatcher(search.value);
+  const found = members.filter((one) => matches(
+    [one.name, one.zone, one.status.text, one.release, one.build, one.is_scheduler ? "scheduler" : "peer"].join(" ")));
   const key = COLUMNS[sortedBy];
   const compare = (a, b) => (typeof a === "string" ? collator.compare(a, b) : b - a);
   found.sort((a, b) => compare(key(a), key(b)) || collator.compare(a.name, b.name));

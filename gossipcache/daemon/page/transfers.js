@@ -3,6 +3,8 @@
 import { call } from "./api.js";
 import { bytes, formatCount, duration, h, named, node, scrollableTable, show, incompleteWarning } from "./elements.js";
 
+export const backoffFactor = 2; // A slow response means a slow scheduler, not a busy node.
+
 const RATE_WINDOW_MS = 30000; // The window over which rates are averaged.
 
 let summary, rows, rest;
@@ -16,8 +18,8 @@ export function frame() {
   return [summary, scrollableTable("transfers", ["Name", "To", "From", "Progress", "Rate", "Time left"], rows, rest)];
 }
 
-export async function refresh() {
-  const { transfers, silent } = await call("GET", "transfers");
+export async function refresh(_query, signal) {
+  const { transfers, silent } = await call("GET", "transfers", { signal });
   const drawn = transfers.map(row);
   const keys = new Set(drawn.map((one) => one.dataset.key));
   for (const key of measured.keys()) if (!keys.has(key)) measured.delete(key);
@@ -34,16 +36,16 @@ function row(transfer) {
   const rate = rateOf(key, done);
   return h("tr", { "data-key": key },
     h("th", { scope: "row" }, named(transfer)),
-    h("td", {}, node(transfer.node)),
-    h("td", {}, ...(transfer.sources.length ? transfer.sources.flatMap((one, at) => [at ? ", " : "", node(one)]) : [h("span", { class: "few" }, "no source yet")])),
-    h("td", {}, h("progress", { max: transfer.pieces, value: transfer.pieces_present }), h("span", { class: "number" }, ` ${Math.floor(share * 100)} % of ${bytes(transfer.size)}`)),
+    h("td", { "data-label": "to" }, node(transfer.node)),
+    h("td", { "data-label": "from" }, ...(transfer.sources.length ? transfer.sources.flatMap((one, at) => [at ? ", " : "", node(one)]) : [h("span", { class: "few" }, "no source yet")])),
+    h("td", { class: "share" }, h("progress", { max: transfer.pieces, value: transfer.pieces_present }), h("span", { class: "number" }, ` ${Math.floor(share * 100)} % of ${bytes(transfer.size)}`)),
     h("td", { class: "number" }, rate ? `${bytes(rate)}/s` : ""),
-    h("td", { class: "number" }, rate ? duration((transfer.size - done) / rate) : ""));
+    h("td", { class: "number", "data-label": rate ? "time left" : null }, rate ? duration((transfer.size - done) / rate) : ""));
 }
 
 function rateOf(key, done) {
   const now = performance.now();
-  const past = (measured.get(key) ?? []).filter((one) => one.at > now - RATE_WINDOW_MS);
+  const past = (measured.get(key) ?? []).filter((one) => one.at > now - RATE_WINDOW_MS && one.done <= done); // It may have started over.
   measured.set(key, [...past, { at: now, done }]);
   return past.length ? (1000 * (done - past[0].done)) / (now - past[0].at) : 0;
 }
