@@ -70,6 +70,7 @@ from gossipcache.protocol.messages.rpc import HandshakeRefusal
 from gossipcache.protocol.policy import MAX_POLICY_BYTES
 from gossipcache.protocol.signing import Identity
 from gossipcache.system.paths import make_os_error
+from gossipcache.system.text import decode_typed_text
 
 REQUEST_TIMEOUT_S = 5.0
 BUSY_RETRY_TIMEOUT_S = 60.0
@@ -183,19 +184,14 @@ def join_with_secret(home: Home, secret_path: Path, seeds: Iterable[Address]) ->
         UsageError: The secret is too short.
         Conflict: The node belongs to another cluster.
     """
-    secret = read_secret_file(secret_path).strip()
+    home.prepare()
+    secret = _read_cluster_secret(home, secret_path)
     if len(secret) < MIN_SECRET_LENGTH:
         raise UsageError(
             f"invalid cluster secret in {secret_path}: shorter than {MIN_SECRET_LENGTH} characters",
             "replace it with the output of 'openssl rand -hex 32'",
         )
-    root_seed, signing_seed = (
-        hashlib.blake2b(secret, person=purpose, digest_size=32).digest()
-        for purpose in (b"gossipcache-root", b"gossipcache-sign")
-    )
-    home.prepare()
-    signing_key = Identity(signing_seed)
-    own = create_cluster(root_seed, signing_seed, Identity(ensure_node_key_seed(home)))
+    own, signing_key = _derive_cluster(home, secret)
     claims = InviteClaims(FOUNDER_INVITE_ID, InviteRole.AUTO)
     invite = InviteToken(
         hash_root_certificate(own.root),
@@ -207,6 +203,26 @@ def join_with_secret(home: Home, secret_path: Path, seeds: Iterable[Address]) ->
         join_before_start(home, invite)
     except (NodeUnreachable, TimedOut):
         write_credentials(home, own._replace(code=_fingerprint_invite(invite), is_volunteer=True))
+
+
+def _read_cluster_secret(home: Home, path: Path) -> bytes:
+    """Return the secret without a byte order mark, unless the node's keys derive from the mark."""
+    data = read_secret_file(path)
+    current = read_credentials(home)
+    literal, _ = _derive_cluster(home, data.strip())
+    if current is not None and current.cluster_id == literal.cluster_id:
+        return data.strip()
+    return decode_typed_text(data, path).encode(errors="surrogateescape").strip()
+
+
+def _derive_cluster(home: Home, secret: bytes) -> tuple[Credentials, Identity]:
+    """Return the credentials that `secret` gives this node, and the cluster's signing key."""
+    root_seed, signing_seed = (
+        hashlib.blake2b(secret, person=purpose, digest_size=32).digest()
+        for purpose in (b"gossipcache-root", b"gossipcache-sign")
+    )
+    node = Identity(ensure_node_key_seed(home))
+    return create_cluster(root_seed, signing_seed, node), Identity(signing_seed)
 
 
 def _fingerprint_invite(invite: InviteToken) -> bytes:

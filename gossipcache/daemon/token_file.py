@@ -8,12 +8,14 @@ import stat
 import time
 from collections.abc import Iterable
 from datetime import UTC, datetime
+from itertools import takewhile
 from math import inf
 
 import trio
 
 from gossipcache.errors import UsageError
 from gossipcache.gateway.auth import PERMISSIONS, Token
+from gossipcache.system.text import decode_typed_text, split_words, strip_quotes
 
 MIN_TOKEN_LENGTH = 16
 RELOAD_INTERVAL_S = 1.0
@@ -67,7 +69,7 @@ def parse_token_file(text: str, name: str) -> tuple[Token, ...]:
     """
     tokens: dict[str, Token] = {}
     for number, line in enumerate(text.splitlines(), 1):
-        words = line.split()
+        words = [strip_quotes(word) for word in split_words(line)]
         if not words or words[0].startswith("#"):
             continue
         source = f"line {number} of {name}"
@@ -102,12 +104,16 @@ def parse_token_file(text: str, name: str) -> tuple[Token, ...]:
 
 def _parse_options(words: Iterable[str], source: str) -> dict[str, str]:
     options: dict[str, str] = {}
-    for key, _, value in (word.partition("=") for word in words):
+    for word in takewhile(lambda word: not word.startswith("#"), words):
+        key, _, quoted_value = word.partition("=")
+        value = strip_quotes(quoted_value)
         if key not in _OPTIONS or key in options or not value:
             raise UsageError(
                 f"invalid {source}: an option is unknown, repeated or empty",
                 "after the token, use label=LABEL, prefix=PREFIX or expires=2027-01-31",
             )
+        if not value.isprintable():
+            raise UsageError(f"invalid {source}: the {key} is not UTF-8 text", "save it as UTF-8")
         options[key] = value
     return options
 
@@ -124,12 +130,11 @@ def _parse_expiry(text: str, source: str) -> float:
 
 def _read_token_file(path: str) -> tuple[Token, ...]:
     try:
-        with open(path) as file:
-            mode, text = os.fstat(file.fileno()).st_mode, file.read()
-    except (OSError, UnicodeDecodeError) as error:
-        cause = error.strerror if isinstance(error, OSError) else "not a text file"
+        with open(path, "rb") as file:
+            mode, data = os.fstat(file.fileno()).st_mode, file.read()
+    except OSError as error:
         raise UsageError(
-            f"cannot read the tokens in {path}: {cause}",
+            f"cannot read the tokens in {path}: {error.strerror}",
             "create the file with one token per line, in the form 'write TOKEN'",
         ) from error
     # The group may have access, because Kubernetes shares a secret with a pod through its fsGroup.
@@ -138,4 +143,4 @@ def _read_token_file(path: str) -> tuple[Token, ...]:
             f"token file {path} is accessible by all users (mode {stat.S_IMODE(mode):o})",
             f"run 'chmod 600 {path}'; a Kubernetes secret needs defaultMode 0440",
         )
-    return parse_token_file(text, path)
+    return parse_token_file(decode_typed_text(data, path), path)

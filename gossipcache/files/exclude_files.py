@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from gossipcache.errors import UsageError
+from gossipcache.system.text import read_typed_text, strip_quotes
 
 Paths = str | os.PathLike[str] | Iterable[str | os.PathLike[str]]
 """One path, or several."""
@@ -17,9 +18,24 @@ def read_exclude_files(paths: Paths) -> Iterator[str]:
     """Yield each line that is neither empty nor a comment. Raises `UsageError`."""
     for path in [paths] if isinstance(paths, str | os.PathLike) else paths:
         try:
-            text = Path(path).read_bytes().decode("utf-8-sig", errors="surrogateescape")
+            text = read_typed_text(Path(path))
         except OSError as error:
             raise UsageError(f"cannot read {path}: {error.strerror}", "check the path") from error
-        for line in re.split("\r?\n", text):
-            if line and not line.startswith("#"):
+        for number, line in enumerate(re.split("\r?\n", text), 1):
+            if line and not line.lstrip().startswith("#"):
+                _check_pattern(line, f"line {number} of {path}")
                 yield line
+
+
+def _check_pattern(line: str, source: str) -> None:
+    """Refuse what Git takes literally, because the files that the user meant would be sent."""
+    if re.search(r"\s#", line):
+        raise UsageError(
+            f"invalid {source}: a comment follows the pattern",
+            "move the comment to a line of its own, or write \\# to match a #",
+        )
+    if strip_quotes(line.strip()) != line.strip():
+        raise UsageError(
+            f"invalid {source}: the pattern is in quotes",
+            "remove the quotes, or put a backslash before the first to match them",
+        )

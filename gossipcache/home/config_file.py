@@ -14,21 +14,22 @@ from gossipcache.home.directory import Home, SettingValues
 from gossipcache.home.private_files import write_private_file
 from gossipcache.home.settings import Settings, load_settings, parse_config, to_toml_value
 from gossipcache.system.paths import is_present, resolve_symlinks
+from gossipcache.system.text import read_typed_text
 
 
 def read_config_text(home: Home) -> str:
     """Return the text of `config.toml`, which is empty if the file does not exist."""
     try:
-        return home.config_path.read_text(encoding="utf-8")
+        return read_typed_text(home.config_path)
     except FileNotFoundError:
         return ""
     except NotADirectoryError as error:
         raise UsageError(
             f"{home.path} is not a directory", "use `home` to choose a different path"
         ) from error
-    except (OSError, UnicodeDecodeError) as error:
+    except OSError as error:
         raise UsageError(
-            f"cannot read {home.config_path}: {error}", "check its permissions and encoding"
+            f"cannot read {home.config_path}: {error}", "check its permissions"
         ) from error
 
 
@@ -87,7 +88,7 @@ def _replace_file(path: Path, text: str) -> None:
             f"cannot write {path}: permission denied",
             "make it writable, or change the setting in the tool that manages the file",
         )
-    write_private_file(target, text.encode())
+    write_private_file(target, text.encode(errors="surrogateescape"))
     if mode is not None and mode != stat.S_IMODE(target.stat().st_mode):
         target.chmod(mode)
 

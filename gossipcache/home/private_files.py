@@ -17,6 +17,7 @@ from gossipcache.errors import (
     NotPermitted,
 )
 from gossipcache.system.paths import is_dir, make_os_error, read_if_present
+from gossipcache.system.text import decode_typed_text, extract_value
 
 KEY_SEED_BYTES = 32
 OWN_HOME_HINT = "use `home` to choose a directory that you own, or run the command as its owner"
@@ -167,7 +168,7 @@ def read_key_seed(path: Path, hint: str) -> bytes:
 
     Raises `IntegrityError` with `hint` if it is corrupt.
     """
-    text = read_secret_file(path).decode("ascii", "replace").strip()
+    text = extract_value(decode_typed_text(read_secret_file(path), path))
     with suppress(ValueError):
         seed = bytes.fromhex(text)
         if len(seed) == KEY_SEED_BYTES:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from gossipcache.errors import UsageError, explain_process_limits
+from gossipcache.system.text import read_typed_text, strip_quotes
 
 _HOST_PATTERN = r"(\w[\w.@-]*@)?[\w:][\w.:%-]*"
 """ssh passes a host to a shell for `ProxyCommand`, and would take a leading dash for an option."""
@@ -185,10 +186,23 @@ def _normalize_host(text: str) -> str:
 
 
 def read_hostfile(path: str) -> list[str]:
-    """Return the first word of each line, as in the hostfiles of MPI. `#` starts a comment."""
-    hosts = []
-    for line in Path(path).read_text(errors="replace").splitlines():
-        hosts += line.partition("#")[0].split()[:1]
+    """Return the hosts that start each line, separated by commas. Raises `UsageError`.
+
+    `#` starts a comment. MPI and batch systems add `slots=4` or a count, which is ignored with
+    all that follows it.
+    """
+    hosts: list[str] = []
+    for number, line in enumerate(read_typed_text(Path(path)).splitlines(), 1):
+        words = re.sub(r"\s*,\s*", ",", line.partition("#")[0]).split()
+        if not words:
+            continue
+        # A second name may be a host, but also a user, as for pssh, or an alias, as in /etc/hosts.
+        if len(words) > 1 and not re.fullmatch(r"\d+|[\w-]+=.*", words[1]):
+            raise UsageError(
+                f"invalid line {number} of {path}: {words[1]!r} follows the host {words[0]!r}",
+                "put each host on a line of its own, or separate several hosts with commas",
+            )
+        hosts += map(strip_quotes, split_host_list(strip_quotes(words[0])))
     return hosts
 
 
