@@ -65,6 +65,7 @@ from gossipcache.model.results import (
 )
 from gossipcache.model.warnings import OFFLINE_CAUSE
 from gossipcache.requests import (
+    MAX_REQUEST_TARGET_BYTES,
     MAX_TIMEOUT_S,
     BatchReadRequest,
     ClaimRequest,
@@ -536,6 +537,14 @@ def _build_request_target(path: str, query: Fields | None) -> str:
         if value is not None
     }
     try:
-        return f"{path}?{urlencode(parameters)}" if parameters else path
+        target = f"{path}?{urlencode(parameters)}" if parameters else path
     except UnicodeEncodeError as error:
         raise UsageError(f"invalid Unicode text: {error.object!a}") from error
+    # The node would close the connection before it has read which parameter is at fault.
+    if len(target) > MAX_REQUEST_TARGET_BYTES:
+        longest = max(parameters, key=lambda name: len(str(parameters[name])))
+        raise UsageError(
+            f"invalid {longest}: too long, with {len(str(parameters[longest]))} characters",
+            "check the order of the arguments",
+        )
+    return target
