@@ -20,6 +20,7 @@ from gossipcache.gateway.frontend import Frontend
 from gossipcache.gateway.listing import PathLister
 from gossipcache.gateway.objects import CACHE_TTL_S, SANDBOX_HEADER, check_public_name, format_etag
 from gossipcache.gateway.paths import (
+    MAX_CONCURRENT_DELETES,
     PathInfo,
     PathResolver,
     build_metadata,
@@ -32,6 +33,7 @@ from gossipcache.model.hints import format_command
 from gossipcache.model.ids import is_digest_cid, is_in_build_cache, list_parent_names, normalize_cid
 from gossipcache.model.modes import split_mask
 from gossipcache.requests import CopyRequest, ImportRequest, TaskQuery
+from gossipcache.system.concurrency import map_concurrent
 
 URL_PREFIX = "/cache/"
 HTML_HEADER = ("content-type", "text/html; charset=utf-8")
@@ -64,6 +66,8 @@ class WebDavFrontend(Frontend):
                 await self._put_file(exchange, path)
             case "DELETE" if names_file and is_mutable:
                 await self._delete_file(exchange, path)
+            case "DELETE" if path and is_mutable:
+                await self._delete_collection(exchange, f"{path}/")
             case "COPY" | "MOVE" if path and (is_mutable or request.method == "COPY"):
                 await self._copy_file(exchange, path)
             case "OPTIONS":
@@ -130,12 +134,35 @@ class WebDavFrontend(Frontend):
             await exchange.respond(204)
             return
         signed = await self.objects.find(TaskQuery(path))
-        if signed is None or signed.manifest.kind != "tree":
-            raise make_no_such_file_error(path)
-        raise Conflict(
-            f"cannot delete {path!r}: it is a directory",
-            f"run {format_command('delete', path)} to delete all of it",
-        )
+        if signed is not None and signed.manifest.kind == "tree":
+            raise Conflict(
+                f"cannot delete {path!r}: it is a directory",
+                f"run {format_command('delete', path)} to delete all of it",
+            )
+        if not is_in_build_cache(path) and await self._lister.has_entries(f"{path}/"):
+            raise Conflict(
+                f"cannot delete {path!r}: it is a folder",
+                "end the URL with a slash to delete every file in it",
+            )
+        raise make_no_such_file_error(path)
+
+    async def _delete_collection(self, exchange: Exchange, folder: str) -> None:
+        """Delete the files in a folder (RFC 4918, 9.6.1), unless it overlaps a directory."""
+        headers = exchange.request.headers
+        if headers.get("depth", "infinity") != "infinity":
+            raise UsageError(f"invalid Depth: {headers['depth']!r}", "omit it to delete a folder")
+        if any(name.startswith("if") for name in headers):
+            raise UsageError(
+                f"cannot delete {folder!r} on a condition: a folder has no version",
+                "delete its files one by one",
+            )
+        files = []
+        async for entry in self._lister.iter_entries(folder):
+            if entry.directory_digest:
+                await self._paths.check_not_in_directory(entry.path)
+            files.append(TaskQuery(entry.path))
+        await map_concurrent(files, self.objects.delete, limit=MAX_CONCURRENT_DELETES)
+        await exchange.respond(204)
 
     async def _copy_file(self, exchange: Exchange, source: str) -> None:
         """Handle COPY and MOVE (RFC 4918, 9.8 and 9.9) for a file or an imported directory."""

@@ -348,7 +348,7 @@ def make_gguf(size_bytes: int) -> bytes:
 
 
 def test_ollama(gateways: Gateways, tmp_path: Path) -> None:
-    """Follow docs/how-to/container-images.md. Ollama transfers 100 MB or more in parts."""
+    """Follow docs/how-to/gateways.md. Ollama transfers 100 MB or more in parts."""
     there, back = (f"{gateway.address}/team/chat:v1" for gateway in gateways)
     (tmp_path / "model.gguf").write_bytes(make_gguf(120 * 2**20))
     (tmp_path / "Modelfile").write_text("FROM ./model.gguf\n")
@@ -531,6 +531,8 @@ def test_rclone_webdav(gateways: Gateways, files: Path, tmp_path: Path) -> None:
     run("rclone", "move", f"{two}/first", f"{two}/second")
     run("rclone", "copy", f"{one}/second", tmp_path)
     assert_same_tree(files, tmp_path)
+    run("rclone", "purge", f"{two}/second")
+    assert gateways[0].node.list("dav/") == []
 
 
 def test_s3cmd(signed_gateways: Gateways, files: Path, tmp_path: Path) -> None:

@@ -146,6 +146,36 @@ def test_delete_spares_directory(gateways: Gateways) -> None:
 
 
 @pytest.mark.usefixtures("directory")
+@pytest.mark.parametrize("folder", ["trees/", "trees/model/", "trees/model/sub/"])
+def test_delete_of_collection_changes_nothing_when_it_overlaps_directory(gateways, folder):
+    _, two = gateways
+    assert two("DELETE", f"/cache/{folder}").status == 403
+    assert two.node.read("trees/model/sub/deep/c") == b"c"
+    assert two.node.read("trees/model.txt") == b"data"
+
+
+@pytest.mark.slow
+def test_delete_of_collection_removes_only_the_files_that_it_shows(gateways):
+    one, two = gateways
+    for name in ("purge/it/a", "purge/it/deep/b", "purge/item"):
+        one.node.import_bytes(b"data", name)
+    one.node.import_bytes(b"data", "purge/it/a", "tagged")
+    one("PUT", "/s3/purge/it/marker/", b"")
+    refusals = [
+        two("DELETE", "/cache/purge/it"),
+        two("DELETE", "/cache/purge/it/", headers={"Depth": "0"}),
+        two("DELETE", "/cache/purge/it/", headers={"If-Match": '"other"'}),
+        two("DELETE", "/cache/"),
+    ]
+    assert [response.status for response in refusals] == [409, 400, 400, 405]
+    assert len(one.node.list("purge/")) == 5
+
+    assert two("DELETE", "/cache/purge/it/").status == 204
+    remaining = [(entry.name, entry.tag) for entry in one.node.list("purge/")]
+    assert remaining == [("purge/it/a", "tagged"), ("purge/item", "")]
+
+
+@pytest.mark.usefixtures("directory")
 def test_copy_extracts_file_from_directory(gateways: Gateways) -> None:
     one, two = gateways
     copied = two("PUT", "/s3/extracted/s3", headers={"x-amz-copy-source": "trees/model/sub/b"})

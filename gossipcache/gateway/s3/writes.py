@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from gossipcache.dht.records.clock import ClusterClock
 from gossipcache.errors import EntryNotFound, GossipcacheError, PreconditionFailed, UsageError
 from gossipcache.gateway.objects import ObjectStore
-from gossipcache.gateway.paths import PathInfo, PathResolver
+from gossipcache.gateway.paths import MAX_CONCURRENT_DELETES, PathInfo, PathResolver
 from gossipcache.gateway.s3.bodies import BodyReader
 from gossipcache.gateway.s3.buckets import BucketHandlers
 from gossipcache.gateway.s3.checksums import Checksum, ChecksumVerifier
@@ -32,8 +32,6 @@ from gossipcache.gateway.s3.responses import format_error, send_document, send_s
 from gossipcache.model.modes import split_mask
 from gossipcache.requests import CopyRequest, ImportRequest, Metadata, TaskQuery
 from gossipcache.system.concurrency import for_each_concurrent
-
-MAX_CONCURRENT_DELETES = 32
 
 
 @dataclass
