@@ -7,6 +7,7 @@ message, or a bare `TypeError` or `ValueError` to get a generic one.
 
 import math
 import re
+import zlib
 from collections.abc import Callable
 from pathlib import PurePath
 from types import NoneType, UnionType
@@ -24,6 +25,7 @@ from gossipcache.model.units import (
 
 MAX_NAME_BYTES = 64
 MAX_ZONE_BYTES = 32
+_KUBERNETES_NODE_NAME = r"[a-z0-9.-]{1,253}"
 
 SettingParser = Callable[[object], Any]
 
@@ -73,6 +75,10 @@ def _parse_boolean(value: object) -> bool:
 
 def _parse_node_name(value: object) -> str:
     name = _parse_string(value)
+    if len(name) > MAX_NAME_BYTES and re.fullmatch(_KUBERNETES_NODE_NAME, name):
+        # The chart passes these on, and cannot shorten them. The suffix keeps them distinct.
+        suffix = f"-{zlib.crc32(name.encode()):08x}"
+        return name[: MAX_NAME_BYTES - len(suffix)] + suffix
     if not name or len(name.encode()) > MAX_NAME_BYTES or not name.isprintable():
         raise UsageError(f"node name must be 1 to {MAX_NAME_BYTES} bytes of printable text")
     return name

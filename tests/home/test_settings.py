@@ -295,3 +295,11 @@ def test_s3_origins_are_refused_when_botocore_is_missing(monkeypatch: pytest.Mon
     check_network_settings(load(), in_cluster=False)
     with pytest.raises(UsageError):
         check_network_settings(settings, in_cluster=False)
+
+
+def test_name_is_shortened_and_stays_distinct_when_kubernetes_node_name_is_long():
+    hosts = [f"worker.{'pool-' * 30}{zone}.internal" for zone in "ab"]
+    first, second = (load_settings({"name": host}, {}, "", "")["name"] for host in hosts)
+    assert first != second
+    assert first.startswith("worker.pool-")
+    assert len(first) == 64
