@@ -71,3 +71,14 @@ def test_unknown_path_names_other_build_when_node_has_no_code_for_it(run, daemon
     assert run("--json", "cp", "missing", "copy").error["code"] == NotFound.code
     monkeypatch.setattr(ListRequest, "from_parameters", Mock(side_effect=NotFound("no such path")))
     assert run("--json", "ls").error["code"] == UnsupportedVersion.code
+
+
+def test_once_with_timeout_fails_before_its_command_when_node_is_outdated(
+    run, daemon, monkeypatch, tmp_path
+):
+    monkeypatch.setattr("gossipcache.client.commands.once.is_outdated", lambda _home: True)
+    marker = tmp_path / "ran"
+    options = ("-i", "made", "-O", tmp_path / "output", "--timeout", "9s")
+    result = run("--json", "once", *options, "--", "touch", marker, "{}")
+    assert result.error["code"] == UnsupportedVersion.code
+    assert not marker.exists()

@@ -20,6 +20,7 @@ from gossipcache.client.commands.export.streams import open_output_stream
 from gossipcache.client.commands.import_.command import import_path
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.client.transport.deadline import Deadline
+from gossipcache.client.transport.responses import make_other_build_error
 from gossipcache.errors import (
     Conflict,
     EntryNotFound,
@@ -28,6 +29,7 @@ from gossipcache.errors import (
     NodeUnreachable,
     QuorumLost,
     TimedOut,
+    UnsupportedVersion,
     UsageError,
     from_os_error,
     use_basic_hints,
@@ -35,6 +37,7 @@ from gossipcache.errors import (
 from gossipcache.files.reserved_names import STAGING_PREFIX, STAGING_SUFFIX
 from gossipcache.files.scratch import register_scratch
 from gossipcache.home.host import get_umask
+from gossipcache.home.node_lock import is_outdated
 from gossipcache.model.results import ImportResult, Progress, ProgressCallback
 from gossipcache.requests import ClaimRequest, ImportRequest, StatRequest, TaskQuery
 from gossipcache.system.paths import is_dir
@@ -77,11 +80,12 @@ def get_or_create(
     while True:
         with client.open_claim(ClaimRequest(name), on_progress) as claim:
             if not claim.exists:
+                _check_node_takes_deadline(client)
                 request = replace(request, if_digest=claim.if_digest)
                 with _create_output(client, name, create) as path:
                     try:
                         imported = _import_output(client, replace(request, path=path), on_progress)
-                    except (Conflict, QuorumLost, TimedOut) as error:
+                    except (Conflict, QuorumLost, TimedOut, UnsupportedVersion) as error:
                         # The output may have taken hours.
                         warning = f"{error.message}, so this result is private"
                         return keep_private(path, warning), None
@@ -97,6 +101,12 @@ def get_or_create(
         except (NodeUnreachable, EntryNotFound):  # Its only holder has died, or it has expired.
             if not may_retry or imported is not None or attempts == MAX_ATTEMPTS:
                 raise
+
+
+def _check_node_takes_deadline(client: ControlClient) -> None:
+    """Fail before the output is created, because another build may refuse `copies_timeout_s`."""
+    if client.deadline.remaining_s < math.inf and is_outdated(client.home):
+        raise make_other_build_error("it may not take an import with a timeout")
 
 
 @contextmanager
