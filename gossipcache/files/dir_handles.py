@@ -19,6 +19,8 @@ from gossipcache.system.filesystem import (
 )
 
 _MAX_OPEN_DIRS = 32
+_MAX_KEPT_ANCESTORS = 14
+"""Without them, a walk up a deep tree would start again at the root for every directory."""
 
 PathParts = tuple[str, ...]
 """The components of a path relative to the destination directory."""
@@ -49,7 +51,7 @@ class DirHandleCache:
     def open(self, parts: PathParts) -> DirHandle:
         """Open a directory and return its handle.
 
-        The handle stays valid until `_MAX_OPEN_DIRS` other directories have been opened.
+        The handle stays valid during the next call, which opens too few others to evict it.
         """
         cached = self._open.pop(parts, None)
         if cached is not None:
@@ -61,12 +63,16 @@ class DirHandleCache:
         directory = self._root
         if length:
             directory = self._open[parts[:length]] = self._open.pop(parts[:length])
+        is_kept = True
         for end in range(length + 1, len(parts) + 1):
             inner = directory.open_dir(parts[end - 1])
-            if end > length + 1:
+            if not is_kept:
                 directory.close()
             directory = self._check_not_replaced(parts[:end], inner)
-        return self._add_to_cache(parts, directory) if parts else directory
+            is_kept = len(parts) - end <= _MAX_KEPT_ANCESTORS
+            if is_kept:
+                self._add_to_cache(parts[:end], directory)
+        return directory
 
     def mkdir(self, parts: PathParts) -> DirHandle:
         """Create a directory and return its handle."""

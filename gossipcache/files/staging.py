@@ -6,11 +6,11 @@ This is the second step of `atomic_write`. Nobody else can reach an entry until 
 from __future__ import annotations
 
 import errno
-from collections.abc import Collection, Container, Iterable, Mapping
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 from contextlib import closing, suppress
 from dataclasses import KW_ONLY, dataclass
 from pathlib import PurePath
-from stat import S_ISGID
+from stat import S_IRWXU, S_ISGID
 from typing import TYPE_CHECKING
 
 from gossipcache.errors import GossipcacheError
@@ -226,18 +226,30 @@ class StagedEntries:
         """Set the modes and mtimes of all staged entries, syncing them first if requested."""
         if self.sync:
             self.bulk_sync(self.created, min_count=_MIN_BULK_SYNC_COUNT)
-            for parts, kind in reversed(self.created.items()):
+            for parts, kind in self.created.items():
                 self.dirs.sync_entry(self.assign_location(parts), kind)
             self.staging_dirs.sync()
         while self._pending_mtimes:
             parts, mtime_ns = self._pending_mtimes.popitem()
             staged = self.assign_location(parts)
             self.dirs.open(staged[:-1]).set_mtime(staged[-1], mtime_ns)
-        # Go bottom-up, because the umask may leave a directory inaccessible to us.
-        while self._pending_modes:
-            parts, mode = self._pending_modes.popitem()
+        modes, self._pending_modes = self._pending_modes, {}
+        for parts in self._order_mode_changes(modes):
             staged = self.assign_location(parts)
-            self.dirs.open(staged[:-1]).set_mode(staged[-1], mode)
+            self.dirs.open(staged[:-1]).set_mode(staged[-1], modes[parts])
+
+    def _order_mode_changes(self, modes: Mapping[PathParts, int]) -> Iterator[PathParts]:
+        """Go top-down, because a directory is opened through its parent's handle.
+
+        The umask may leave a directory inaccessible to us. Those come last, from the bottom up.
+        """
+        inaccessible = []
+        for parts, mode in modes.items():
+            if parts in self._staged_dirs and mode & S_IRWXU != S_IRWXU:
+                inaccessible.append(parts)
+            else:
+                yield parts
+        yield from reversed(inaccessible)
 
     def bulk_sync(self, entries: Collection[PathParts], *, min_count: int) -> None:
         """Flush many staged files to disk at once, which speeds up the individual syncs."""

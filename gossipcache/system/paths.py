@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path, PurePath
 
 from gossipcache.errors import ABSENT_ERRNOS
@@ -40,6 +40,21 @@ def is_present(path: PurePath | str | bytes, *, follow_symlinks: bool = True) ->
 def is_dir(path: PurePath | str | bytes) -> bool:
     status = find_status(path)
     return status is not None and stat.S_ISDIR(status.st_mode)
+
+
+def walk_readable(path: Path) -> Iterator[Path]:
+    """Yield `path` and all below it, without entering a symlink there, or what is unreadable.
+
+    `os.walk` and `Path.rglob` recurse in Python 3.11, so a deep tree would overflow the stack.
+    """
+    yield path
+    pending = [path]
+    while pending:
+        entries: list[os.DirEntry[str]] = []
+        with suppress(OSError), os.scandir(pending.pop()) as listing:
+            entries += listing
+        yield from map(Path, entries)
+        pending += [Path(entry) for entry in entries if entry.is_dir(follow_symlinks=False)]
 
 
 def resolve_symlinks(path: PurePath) -> Path:

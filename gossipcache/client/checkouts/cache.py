@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import time
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
@@ -36,6 +35,7 @@ from gossipcache.home.file_lock import FileLock
 from gossipcache.model.ids import derive_task_id, is_hex_digest
 from gossipcache.model.results import ClusterEntry, StoreLookup
 from gossipcache.requests import MAX_BATCH_ENTRIES, HexDigest, LookupRequest, TaskQuery
+from gossipcache.system.disk import OsDisk
 
 ORPHAN_TTL_S = 3600.0
 MAX_VERSIONS_PER_TASK = 2
@@ -230,7 +230,8 @@ class CheckoutCache:
     def _empty_trash(self) -> None:
         for name in _list_directory(self.path):
             if name.startswith(_TRASH_PREFIX):
-                shutil.rmtree(self.path / name, ignore_errors=True)
+                with suppress(OSError):
+                    OsDisk().remove(self.path / name)
 
 
 def look_up_tasks(client: ControlClient, task_ids: Sequence[str]) -> StoreLookup:

@@ -15,7 +15,6 @@ Paths are relative to the directory that contains the checkout. The caller holds
 from __future__ import annotations
 
 import os
-import shutil
 import stat
 import time
 from collections.abc import Callable
@@ -28,6 +27,7 @@ from msgspec.structs import replace
 from gossipcache.files.reserved_names import has_reserved_name
 from gossipcache.files.stat_cache import CLOCK_TICK_NS, FileStamp, is_settled
 from gossipcache.protocol.blob import LARGE_FILE_BYTES
+from gossipcache.system.disk import OsDisk
 from gossipcache.system.paths import is_present, suppress_absent
 
 MIN_AWAITED_ENTRIES = 256
@@ -116,7 +116,7 @@ def repair_checkout(
     Without `keeps_links`, hard links count as changed.
     """
     staged = path.with_name(".staged")
-    _remove_file_or_tree(staged)  # A killed process may have left it behind.
+    OsDisk().remove(staged)  # A killed process may have left it behind.
     staged.mkdir()
     try:
         write(staged / path.name)
@@ -130,7 +130,8 @@ def repair_checkout(
                     old = {name: stamp for name, stamp in old.items() if stamp.ctime_ns}
                 _merge_entries(source, path.parent / os.fsdecode(directory), entries, old)
     finally:
-        shutil.rmtree(staged, ignore_errors=True)
+        with suppress(OSError):
+            OsDisk().remove(staged)
     path.with_name(".mtime").write_bytes(_encode_mtimes(tree))
     records = {
         directory: DirectoryRecord(msgspec.Raw(msgspec.msgpack.encode(entries)))
@@ -182,7 +183,7 @@ def _merge_entries(source: Path, target: Path, entries: Entries, old: Entries) -
             entries[name] = expected
             continue
         if fresh.is_directory or (found and found.is_directory):
-            _remove_file_or_tree(path)  # Otherwise the rename leaves no gap.
+            OsDisk().remove(path)  # Otherwise the rename leaves no gap.
         os.rename(source / path.name, path)
         if fresh.ctime_ns:
             entries[name] = replace(fresh, ctime_ns=path.lstat().st_ctime_ns)
@@ -248,10 +249,3 @@ def _encode_mtimes(tree: dict[bytes, Entries]) -> bytes:
             if not stamp.ctime_ns or (stat.S_ISREG(stamp.mode) and stamp.size >= LARGE_FILE_BYTES)
         }
     )
-
-
-def _remove_file_or_tree(path: Path) -> None:
-    if path.is_dir() and not path.is_symlink():
-        shutil.rmtree(path)
-    else:
-        path.unlink(missing_ok=True)

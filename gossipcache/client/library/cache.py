@@ -111,6 +111,7 @@ from gossipcache.requests import (
     Version,
 )
 from gossipcache.system.filesystem import ROOT_UID
+from gossipcache.system.paths import walk_readable
 
 if TYPE_CHECKING:
     from typing import Self
@@ -551,7 +552,7 @@ class Cache:
             # pruned as an old version, or as that of a deleted name.
             token = os.urandom(16).hex()
             task = TaskQuery(name, token, f"private:{token}")
-            size_bytes = sum(path.lstat().st_size for path in (output, *output.rglob("*")))
+            size_bytes = sum(path.lstat().st_size for path in walk_readable(output))
             move, look_up = partial(move_output, output), partial(look_up_tasks, client)
             checkouts = CheckoutCache(self._checkout_root)
             return checkouts.get_or_create(task, size_bytes, move, look_up, client.back_off)
@@ -1032,7 +1033,7 @@ class Cache:
         """Yield the current version of an entry, then each new version as it is published.
 
             for version in cache.watch("policy", "latest"):
-                weights = cache.get("policy", "latest", digest=version.digest)
+                weights = cache.get("policy", "latest")  # This version or a later one.
 
         Versions that are replaced quickly may be skipped, but the latest is always yielded. The
         entry does not have to exist yet, and the iterator survives node restarts. For a folder, it
