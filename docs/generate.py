@@ -1,4 +1,4 @@
-"""Generate the command, API, protocol, metrics, settings and errors pages from the code.
+"""Generate the reference pages of the commands, APIs, protocol, metrics, settings and errors.
 
 python docs/generate.py            rewrite the pages
 python docs/generate.py --check    exit with code 1 if a page is out of date
@@ -21,16 +21,17 @@ from types import ModuleType
 
 import click
 import msgspec.inspect as types
-from msgspec import Struct
+from msgspec import Struct, structs
 from prometheus_client.metrics import MetricWrapperBase
 
 import gossipcache.protocol.manifest
 import gossipcache.protocol.messages
 import gossipcache.protocol.policy
-from gossipcache import errors, testing
+from gossipcache import errors, requests, testing
 from gossipcache.cli.app import COMMANDS, cli, load_command
 from gossipcache.home.settings import load_settings
 from gossipcache.model import config
+from gossipcache.model.path_filter import PathFilter
 from gossipcache.protocol.codec import Message
 from gossipcache.system.metrics import Metrics
 
@@ -208,19 +209,50 @@ def render_metrics() -> str:
     return (DOCS / "_templates/metrics-head.md").read_text() + "\n" + "\n".join(lines) + "\n"
 
 
+def render_control_api() -> str:
+    """Render the routes and their parameters from the declarations in `requests`."""
+    lines = ["## Parameters that select an entry\n", *_render_parameters(requests.TaskQuery)]
+    lines.append("\n## Routes")
+    for kind in vars(requests).values():
+        if not inspect.isclass(kind) or "route" not in vars(kind):
+            continue
+        lines += [f"\n### {kind.route}\n", _render_docstring(kind)]
+        if kind.reports_progress:
+            lines.append("The response is NDJSON.\n")
+        lines += _render_parameters(kind, omitted=kind.reserved)
+    return (DOCS / "_templates/control-api-head.md").read_text() + "\n" + "\n".join(lines) + "\n"
+
+
+def _render_parameters(kind: type[Struct], omitted: tuple[str, ...] = ()) -> Iterator[str]:
+    docs: dict[str, str] = {}
+    for base in reversed(kind.__mro__):
+        if base.__module__.startswith("gossipcache."):
+            docs |= _parse_field_docs(base)
+    for field in structs.fields(kind):
+        if field.name == "task":
+            yield "- [The entry's parameters](#parameters-that-select-an-entry)"
+        elif field.type is PathFilter:
+            yield from _render_parameters(PathFilter)
+        elif field.name not in omitted:
+            metadata = getattr(field.type, "__metadata__", ())
+            texts = [item.help for item in metadata if isinstance(item, requests.Flag)]
+            texts.append(docs.get(field.name, ""))
+            yield f"- `{field.encode_name}` {' '.join(texts)}".rstrip()
+
+
 def _render_module(module: ModuleType) -> list[str]:
-    structs = [
+    kinds = [
         kind
         for kind in vars(module).values()
         if inspect.isclass(kind) and issubclass(kind, Struct) and kind.__module__ == module.__name__
     ]
-    if not structs:
+    if not kinds:
         return []
     title = module.__name__.rpartition(".")[2].replace("_", " ").capitalize()
     return [
         f"### {title}\n",
         _render_docstring(module),
-        *(_render_struct(kind) for kind in structs),
+        *(_render_struct(kind) for kind in kinds),
     ]
 
 
@@ -316,7 +348,7 @@ def render_settings() -> str:
         "Set these in `config.toml` in the node's home, or in the environment, where",
         "`transfer.max_uploads` is `GOSSIPCACHE_TRANSFER_MAX_UPLOADS`.",
         "`gossipcache config show` prints the current values. For the most common settings, see",
-        "[Limit bandwidth and disk usage](../how-to/limit-resources.md).\n",
+        "[Disk space and bandwidth](storage.md).\n",
         "A flag overrides the environment, which overrides `config.toml`.",
         "`gossipcache config set KEY VALUE` and `config unset KEY` edit the file and keep its",
         "comments. `node start`, `node restart`, `cluster init` and `join` save their flags in it",
@@ -374,6 +406,7 @@ def main() -> None:
     pages = {
         "api": render_api,
         "cli": render_cli,
+        "control-api": render_control_api,
         "protocol": render_protocol,
         "metrics": render_metrics,
         "settings": render_settings,

@@ -85,7 +85,7 @@ def test_example_commands_and_options_exist() -> None:
 
 
 def test_documented_limits_are_valid_settings() -> None:
-    text = (ROOT / "docs/how-to/limit-resources.md").read_text()
+    text = (ROOT / "docs/reference/storage.md").read_text()
     documented = set(re.findall(r"^\| `(.+?)` \|", text, re.MULTILINE))
     known = {setting.key for setting in load_settings({}, {}, "", "").list_public()}
     assert documented

@@ -1,4 +1,4 @@
-"""Run the tutorial and the first guides."""
+"""Run the first guides."""
 
 from __future__ import annotations
 
@@ -17,42 +17,21 @@ from tests.transcripts import (
     Step,
     create_environment,
     find_blocks,
-    normalize,
     parse_steps,
     run_shell,
 )
 
 ROOT = Path(__file__).resolve().parent.parent
-TUTORIAL = (ROOT / "docs/tutorial.md").read_text()
 GUIDE = (ROOT / "docs/how-to/small-lab.md").read_text()
 SEND_GUIDE = (ROOT / "docs/how-to/send-to-hosts.md").read_text()
 UNINSTALL_GUIDE = (ROOT / "docs/how-to/uninstall.md").read_text()
-[MOVE_SCRIPT] = find_blocks(GUIDE, "sh")
+_, MOVE_SCRIPT = find_blocks(GUIDE, "sh")
 DEFAULT_HOME = ".local/share/gossipcache"
 MIB = 2**20
 
 
 def list_steps(page: str) -> list[Step]:
     return [step for block in find_blocks(page, "console") for step in parse_steps(block)]
-
-
-@pytest.mark.slow
-def test_tutorial_prints_documented_output(tmp_path: Path) -> None:
-    env = create_environment(tmp_path)
-    # The tutorial uses fixed ports, so pick a loopback address that no parallel test shares.
-    address = ".".join(["127", *map(str, os.urandom(2)), "1"])
-    make_directory, *steps = list_steps(TUTORIAL)
-    assert make_directory.command.startswith("mkdir")
-    token = ""
-    try:
-        for step in steps:
-            command = re.sub(r"gc1-\S+", token, step.command).replace("127.0.0.1", address)
-            output = run_shell(command, tmp_path, env)
-            token = token or "".join(re.findall(r"gc1-\w+", "\n".join(output)))
-            assert normalize(output) == normalize(step.output), command
-    finally:
-        for home in ("a", "b"):
-            run_shell(f"gossipcache --home {home} node stop", tmp_path, env)
 
 
 @pytest.mark.slow
@@ -67,7 +46,7 @@ def test_small_lab_guide_prints_documented_output(tmp_path: Path) -> None:
         guide = GUIDE.replace("https://huggingface.co", hub.address)
         guide = guide.replace("sentence-transformers/all-MiniLM-L6-v2", "me/model")
         for step in list_steps(guide + UNINSTALL_GUIDE):
-            if step.command.startswith("pipx "):  # The test's machines share one installation.
+            if "pip install" in step.command:  # The test's machines share one installation.
                 continue
             if "hf download" in step.command:
                 path = "me/model/resolve/main/model.safetensors"

@@ -38,7 +38,7 @@ RECORDING = (ROOT / "docs/images/recording.svg").read_text()
 RESULTS = (ROOT / "bench/RESULTS.md").read_text()
 
 
-INSTALL, CACHE, SEND, SIMULATION = (
+INSTALL, ONE_MACHINE, CACHE, SEND, SIMULATION = (
     list(parse_steps(block)) for block in find_blocks(README, "console")
 )
 
@@ -57,6 +57,16 @@ def test_install_puts_command_on_path(tmp_path: Path) -> None:
     script = f"set -e\n{commands}\ncommand -v gossipcache"
     output = run_shell(script, source, os.environ | {"HOME": str(tmp_path)}, timeout_s=600)
     assert output[-1] == f"{tmp_path}/.venvs/gossipcache/bin/gossipcache"
+
+
+@pytest.mark.slow
+def test_first_example_prints_documented_output(tmp_path, env):
+    try:
+        for step in ONE_MACHINE:
+            assert normalize(run_shell(step.command, tmp_path, env)) == normalize(step.output)
+    finally:
+        run_shell("gossipcache node stop", tmp_path, env)
+    assert (tmp_path / "copy.txt").read_text() == "hello\n"
 
 
 def test_readme_fits_its_limit() -> None:

@@ -1,7 +1,16 @@
 """Check the replay invariants of one name against what its clients did and saw.
 
-The invariants are numbered in `docs/reference/simulator.md`. Nothing here reads a version vector. A
-client is not told which version its write replaces, so each write has two bounds:
+1. A replaced version never becomes current again. The last acknowledged write of a name's only
+   writer wins.
+2. An acknowledged write is current, a conflict copy, or knowingly replaced or deleted.
+3. Deleted content never returns, whether as the current version, the previous one or a conflict
+   copy.
+4. Only concurrent writes conflict.
+5. A write displaces only what its machine can have heard of, or a repeat of that. A plain `import`
+   displaces nothing, except a repeat of what was deleted.
+
+Nothing here reads a version vector. A client is not told which version its write replaces, so each
+write has two bounds:
 
 - `Write.past` holds the writes that it has certainly replaced. They must not return.
 - `Write.visible` holds the writes that its machine can have heard of. No others may be lost to it.
