@@ -8,12 +8,9 @@ from __future__ import annotations
 
 import errno
 import io
-import operator
 import os
-import re
 import shutil
 import threading
-from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
@@ -26,7 +23,6 @@ from fsspec.callbacks import DEFAULT_CALLBACK, Callback
 from fsspec.compression import compr
 from fsspec.core import get_compression
 from fsspec.implementations.local import make_path_posix
-from fsspec.spec import AbstractFileSystem
 from fsspec.utils import stringify_path
 from msgspec.structs import replace
 
@@ -34,14 +30,20 @@ from gossipcache.client.commands.export.fetching import get_scratch_directory
 from gossipcache.client.commands.folder_listing import require_complete
 from gossipcache.client.commands.import_.command import import_path
 from gossipcache.client.commands.import_.sources import find_inherited_mask
+from gossipcache.client.fsspec.batches import ByteRange, read_paths
 from gossipcache.client.fsspec.copies import CopyPlanner, CopyStep
 from gossipcache.client.fsspec.deletes import DeletePlanner
 from gossipcache.client.fsspec.errors import (
-    translate_error,
     translate_errors,
     translate_write_errors,
 )
-from gossipcache.client.fsspec.listing import FileInfo, StrictFileSystem
+from gossipcache.client.fsspec.globs import match_pattern
+from gossipcache.client.fsspec.listing import (
+    FileInfo,
+    StrictFileSystem,
+    build_info,
+    build_prefix_info,
+)
 from gossipcache.client.fsspec.mixed_reads import (
     FooterCheckingReader,
     ParquetFooters,
@@ -50,7 +52,6 @@ from gossipcache.client.fsspec.mixed_reads import (
     require_same_directories,
 )
 from gossipcache.client.fsspec.paths import (
-    TAG_PATTERN,
     join_tag,
     move_slash_behind_tag,
     refuse_tag,
@@ -58,7 +59,6 @@ from gossipcache.client.fsspec.paths import (
 )
 from gossipcache.client.fsspec.writers import CompressedWriter, FileWriter, log_warnings
 from gossipcache.client.library.arguments import to_absolute_path
-from gossipcache.client.library.batch_reads import read_files
 from gossipcache.client.library.cache import Cache
 from gossipcache.client.library.file import EntryFile, read_range
 from gossipcache.client.transport.api import ControlClient
@@ -67,10 +67,8 @@ from gossipcache.errors import EntryNotFound
 from gossipcache.model.modes import split_mask
 from gossipcache.model.results import ClusterEntry, ResolveResult, StatResult
 from gossipcache.requests import (
-    BatchReadRequest,
     ContentRequest,
     CopyRequest,
-    FileRanges,
     ImportRequest,
     ResolveRequest,
     StatRequest,
@@ -79,8 +77,6 @@ from gossipcache.requests import (
 from gossipcache.system.paths import is_dir, make_os_error
 
 BUFFER_BYTES = 2**20
-_Range = tuple[int | None, int | None]
-_WHOLE_FILE: _Range = (None, None)
 
 
 class CacheFileSystem(StrictFileSystem):
@@ -149,7 +145,7 @@ class CacheFileSystem(StrictFileSystem):
         with suppress(FileNotFoundError):
             task = self._stat(base, tag)
             if task.kind != "tree":
-                add("", _build_info(path, task))
+                add("", build_info(path, task))
             else:
                 is_directory = True
                 self._footers.note_listing(task)
@@ -159,15 +155,15 @@ class CacheFileSystem(StrictFileSystem):
                     child, slash, _ = file.path.partition("/")
                     kind = "tree" if slash else "file"
                     member = replace(task, path=child, size=file.size, kind=kind)
-                    add(child, _build_info(parent + child, member))
+                    add(child, build_info(parent + child, member))
         for name, listed in self._list_tasks_under(base, tag).items():
             is_directory = True
             end = name.find("/", len(name) - len(name.lstrip("/")))
             if end >= 0:
                 if (name[:end], "directory") not in entries:
-                    add(name[:end], _build_prefix_info(parent + name[:end]))
+                    add(name[:end], build_prefix_info(parent + name[:end]))
             elif name.strip("/"):
-                add(name, _build_info(parent + name, listed))
+                add(name, build_info(parent + name, listed))
             elif listed.size:  # Clients of S3 mark a folder with an empty `NAME/`.
                 raise _make_unlistable_error(path, listed.name)
         if not entries and not is_directory:
@@ -185,9 +181,9 @@ class CacheFileSystem(StrictFileSystem):
         except FileNotFoundError:
             if name and not self._has_tasks_under(name, tag):
                 raise
-            return _build_prefix_info(path)
+            return build_prefix_info(path)
         self._footers.note_info(task)
-        return _build_info(path, task)
+        return build_info(path, task)
 
     def isfile(self, path: str) -> bool:
         """Return whether `path` is a file, or raise if we cannot find out."""
@@ -219,26 +215,9 @@ class CacheFileSystem(StrictFileSystem):
         return {key: contents[key] for key in paths}
 
     def _read_many(
-        self, paths: Sequence[str], ranges: Sequence[_Range] | None = None
+        self, paths: Sequence[str], ranges: Sequence[ByteRange] | None = None
     ) -> list[bytes | Exception]:
-        """Return the content of each path, or a range of it, using one request for each tag."""
-        by_tag: defaultdict[str, dict[str, list[int]]] = defaultdict(dict)
-        for position, path in enumerate(paths):
-            name, tag = split_tag(self._strip_protocol(path))
-            by_tag[tag].setdefault(name, []).append(position)
-        results: dict[int, bytes | Exception] = {}
-        for tag, groups in by_tag.items():
-            files = [
-                _select_ranges(name, [ranges[at] if ranges else _WHOLE_FILE for at in positions])
-                for name, positions in groups.items()
-            ]
-            outcomes = read_files(self._connect(), BatchReadRequest(tag, fails_fast=True), files)
-            for positions, outcome in zip(groups.values(), outcomes, strict=True):
-                if isinstance(outcome, list):
-                    results.update(zip(positions, outcome, strict=True))
-                else:
-                    results.update((at, translate_error(outcome, paths[at])) for at in positions)
-        return [results[position] for position in range(len(paths))]
+        return read_paths(self._connect(), self._strip_protocol(list(paths)), ranges)
 
     def cat_ranges(
         self,
@@ -511,17 +490,7 @@ class CacheFileSystem(StrictFileSystem):
 
     def glob(self, path: str, maxdepth: int | None = None, **options: Any) -> Any:
         """Return the paths that match the pattern `path`, among the names that have its tag."""
-        _, tag = split_tag(path)
-        pattern = re.sub(TAG_PATTERN, "", move_slash_behind_tag(path))
-        is_detailed = options.pop("detail", False)
-        view = _GlobView(self, tag, merges_slashes="//" not in self._strip_protocol(pattern))
-        found = {}
-        for match in view.glob(pattern, maxdepth, detail=True, **options).values():
-            for info in match.get("spellings", [match]):
-                # The tag comes last, or pyarrow would take `DIRECTORY?tag=v1` for a partition.
-                name = join_tag(info["name"], tag)
-                found[name] = info | {"name": name}
-        return found if is_detailed else list(found)
+        return match_pattern(self, path, maxdepth, **options)
 
     def open(
         self,
@@ -605,53 +574,9 @@ class CacheFileSystem(StrictFileSystem):
         return {task.name.removeprefix(prefix): task for task in tasks if task.tag == tag}
 
 
-class _GlobView(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no types
-    """The names with one tag, under paths that fsspec's patterns can match.
-
-    Those lack the tag, whose `?` is a wildcard. With `merges_slashes`, `out/*` matches `out//b`.
-    """
-
-    protocol = CacheFileSystem.protocol
-    cachable = False
-    _strip_protocol = CacheFileSystem._strip_protocol
-
-    def __init__(self, files: CacheFileSystem, tag: str, *, merges_slashes: bool) -> None:
-        super().__init__()
-        self._files = files
-        self._tag = tag
-        self._merges_slashes = merges_slashes
-
-    def find(self, path: str, **options: Any) -> dict[str, FileInfo]:
-        """Return the `spellings` of each path, which are the infos of the names that it has."""
-        found: dict[str, FileInfo] = {}
-        for info in self._files.find(join_tag(path.rstrip("/"), self._tag), **options).values():
-            name = re.sub(TAG_PATTERN, "", info["name"]).lstrip("/")
-            key = re.sub("/+", "/", name) if self._merges_slashes else name
-            merged = found.setdefault(key, {"type": info["type"], "spellings": []})
-            merged["spellings"].append(info | {"name": name})
-        return found
-
-    def info(self, path: str, **options: Any) -> FileInfo:
-        return self._files.info(join_tag(path, self._tag), **options) | {"name": path}
-
-    def exists(self, path: str, **options: Any) -> bool:
-        return self._files.exists(join_tag(path, self._tag), **options)
-
-
 def _make_unlistable_error(path: str, name: str) -> OSError:
     message = f"cannot list {name!r}: no path can name it\nhint: rename it with Cache.move"
     return OSError(errno.EINVAL, message, path)
-
-
-def _select_ranges(name: str, ranges: Sequence[_Range]) -> str | FileRanges:
-    """Return an item of a batch. Offsets may be integers of NumPy, which JSON lacks."""
-    if ranges == [_WHOLE_FILE]:
-        return name
-    return FileRanges(name, tuple((_to_offset(start), _to_offset(end)) for start, end in ranges))
-
-
-def _to_offset(value: int | None) -> int | None:
-    return None if value is None else operator.index(value)
 
 
 def _to_open_mode(mode: str) -> str:
@@ -659,17 +584,3 @@ def _to_open_mode(mode: str) -> str:
     if mode not in ("create", "overwrite"):
         raise ValueError(f"invalid mode: {mode!r}\nhint: use 'create' or 'overwrite'")
     return "xb" if mode == "create" else "wb"
-
-
-def _build_info(path: str, task: StatResult | ClusterEntry) -> FileInfo:
-    # `datasets` keys its cache by the ETag. A path in a directory has that of the directory.
-    info = {"name": path, "size": task.size, "type": "file"}
-    if task.kind == "tree":
-        info = _build_prefix_info(path)
-    info |= {"ETag": task.digest, "mtime": task.created_at}
-    is_inner_path = isinstance(task, StatResult) and task.path
-    return info if is_inner_path else info | {"digest": task.digest}
-
-
-def _build_prefix_info(path: str) -> FileInfo:
-    return {"name": path, "size": 0, "type": "directory"}

@@ -13,8 +13,24 @@ from typing import Any
 
 from fsspec.spec import AbstractFileSystem
 
+from gossipcache.model.results import ClusterEntry, StatResult
+
 FileInfo = dict[str, Any]
 """What fsspec's `info` returns: at least a `name`, a `size` and a `type`."""
+
+
+def build_info(path: str, task: StatResult | ClusterEntry) -> FileInfo:
+    # `datasets` keys its cache by the ETag. A path in a directory has that of the directory.
+    info = {"name": path, "size": task.size, "type": "file"}
+    if task.kind == "tree":
+        info = build_prefix_info(path)
+    info |= {"ETag": task.digest, "mtime": task.created_at}
+    is_inner_path = isinstance(task, StatResult) and task.path
+    return info if is_inner_path else info | {"digest": task.digest}
+
+
+def build_prefix_info(path: str) -> FileInfo:
+    return {"name": path, "size": 0, "type": "directory"}
 
 
 class StrictFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no types
