@@ -336,7 +336,7 @@ def test_invalid_calls_raise_builtin_errors(files: Any, node: LocalNode, tmp_pat
     for read in (files.open, files.cat_file):
         with pytest.raises(IsADirectoryError):
             read("set")
-    for mode in ("ab", "r+b"):
+    for mode in ("a+b", "r+b"):
         with pytest.raises(NotImplementedError):
             files.open("x", mode)
     with pytest.raises(ValueError):
@@ -410,6 +410,17 @@ def test_open_file_has_size(files: Any) -> None:
 @pytest.mark.slow
 def test_find_descends_into_directory_entry(tree: Any) -> None:
     assert tree.find("d") == ["d/a", "d/set/c", "d/sub/b"]
+
+
+@pytest.mark.slow
+def test_find_selects_paths_by_prefix(tree: Any) -> None:
+    assert tree.find("d", prefix="s") == tree.find("", prefix="d/s") == ["d/set/c", "d/sub/b"]
+
+
+@pytest.mark.slow
+def test_cat_ranges_takes_offsets_in_any_sequence(files: Any) -> None:
+    files.pipe("x", b"0123")
+    assert files.cat_ranges(["x", "x"], range(2), (1, 4)) == [b"0", b"123"]
 
 
 @pytest.mark.slow
@@ -618,8 +629,9 @@ class TestAbstractSuite(
         return LocalFileSystem(auto_mkdir=True)
 
     @pytest.fixture
-    def supports_empty_directories(self) -> bool:
-        return False
+    def supports_empty_directories(self, request: pytest.FixtureRequest) -> bool:
+        """Return whether the test makes its folder. One that `put` implies ends with its files."""
+        return request.node.name != "test_put_directory_without_files_with_same_name_prefix"
 
 
 @pytest.mark.slow

@@ -24,6 +24,11 @@ class CopyStep(NamedTuple):
     task: StatResult
     target: tuple[str, str]
 
+    @property
+    def is_marker(self) -> bool:
+        """Whether the entry marks a folder. Its `target` is then the other folder."""
+        return self.task.name.endswith("/")
+
 
 @dataclass
 class CopyPlanner:
@@ -32,6 +37,8 @@ class CopyPlanner:
     files: StrictFileSystem
     stat: Callable[[str, str], StatResult]
     """Describes a name with a tag, or raises `FileNotFoundError`."""
+    look_up: Callable[[str, str], StatResult]
+    """Like `stat`, but needs no reachable copy."""
 
     def plan_move(
         self, path1: Any, path2: Any, recursive: bool, maxdepth: int | None
@@ -56,7 +63,7 @@ class CopyPlanner:
                 self._check_untagged_target(step, target)
             steps += planned
         in_use = {(step.task.name, step.task.tag) for step in steps}
-        for task, target in steps:
+        for task, target in (step for step in steps if not step.is_marker):
             if task.path:
                 raise make_member_error("move", f"{task.name}/{task.path}")
             if target in in_use:
@@ -71,7 +78,7 @@ class CopyPlanner:
         Otherwise, moving each tag of a name into one directory would leave only the last.
         """
         task, (name, tag) = step
-        drops_tag = task.tag and not tag
+        drops_tag = task.tag and not tag and not step.is_marker
         if (
             drops_tag
             and name != self.files._strip_protocol(given_target)
@@ -135,6 +142,7 @@ class CopyPlanner:
             except FileNotFoundError:
                 with suppress(*ignored):
                     self.files.info(source)  # Raises unless it is a prefix of other names.
+                steps += self._plan_marker(old, new)
                 continue
             if old == new or (task.name, task.tag) in covered:
                 continue
@@ -144,6 +152,17 @@ class CopyPlanner:
                 covered.add(old)
             steps.append(CopyStep(task, new))
         return steps
+
+    def _plan_marker(self, folder: tuple[str, str], target: tuple[str, str]) -> list[CopyStep]:
+        """Return the step for the marker of `folder`, if it has one."""
+        name, tag = folder
+        if not name or folder == target:
+            return []
+        try:
+            marker = self.look_up(f"{name}/", tag)
+        except FileNotFoundError:
+            return []
+        return [] if marker.size else [CopyStep(marker, target)]
 
     def check_local_targets(self, root: str, sources: list[str], targets: list[str]) -> None:
         """Raise `ValueError` unless each file gets a path of its own below `root`."""

@@ -11,7 +11,7 @@ import io
 import os
 import shutil
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from glob import has_magic
@@ -37,6 +37,7 @@ from gossipcache.client.fsspec.errors import (
     translate_errors,
     translate_write_errors,
 )
+from gossipcache.client.fsspec.folders import FolderMarkers, ParentPath
 from gossipcache.client.fsspec.globs import match_pattern
 from gossipcache.client.fsspec.listing import (
     FileInfo,
@@ -45,7 +46,6 @@ from gossipcache.client.fsspec.listing import (
     build_prefix_info,
 )
 from gossipcache.client.fsspec.mixed_reads import (
-    FooterCheckingReader,
     ParquetFooters,
     note_directory,
     note_version,
@@ -57,15 +57,21 @@ from gossipcache.client.fsspec.paths import (
     refuse_tag,
     split_tag,
 )
-from gossipcache.client.fsspec.writers import CompressedWriter, FileWriter, log_warnings
+from gossipcache.client.fsspec.readers import CacheableFile, FileReader
+from gossipcache.client.fsspec.writers import (
+    AppendWriter,
+    CompressedWriter,
+    FileWriter,
+    log_warnings,
+)
 from gossipcache.client.library.arguments import to_absolute_path
 from gossipcache.client.library.cache import Cache
-from gossipcache.client.library.file import EntryFile, read_range
+from gossipcache.client.library.file import read_range
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.client.transport.deadline import Deadline
 from gossipcache.errors import EntryNotFound
 from gossipcache.model.modes import split_mask
-from gossipcache.model.results import ClusterEntry, ResolveResult, StatResult
+from gossipcache.model.results import ClusterEntry, ContentResult, ResolveResult, StatResult
 from gossipcache.requests import (
     ContentRequest,
     CopyRequest,
@@ -77,6 +83,7 @@ from gossipcache.requests import (
 from gossipcache.system.paths import is_dir, make_os_error
 
 BUFFER_BYTES = 2**20
+_WRITE_MODES = ("wb", "xb", "ab")
 
 
 class CacheFileSystem(StrictFileSystem):
@@ -105,7 +112,8 @@ class CacheFileSystem(StrictFileSystem):
         self._whole = whole
         # fsspec passes the value of $FSSPEC_GOSSIPCACHE_COPIES as a string.
         self._copies = None if copies is None else int(copies)
-        self._copy_planner = CopyPlanner(self, self._stat)
+        self._copy_planner = CopyPlanner(self, self._stat, self._look_up)
+        self._markers = FolderMarkers(self, self._cache, self._copies)
         self._delete_planner = DeletePlanner(self, self._connect)
         self._footers = ParquetFooters()
         self._thread_state = threading.local()
@@ -119,7 +127,7 @@ class CacheFileSystem(StrictFileSystem):
     @classmethod
     def _parent(cls, path: str) -> str:
         name, tag = split_tag(cls._strip_protocol(path))
-        return join_tag(name.rpartition("/")[0], tag)
+        return ParentPath(join_tag(name.rpartition("/")[0], tag))
 
     def ls(self, path: str, detail: bool = True, **options: Any) -> list[Any]:
         """List the children of `path`, which is a directory entry or a prefix of names.
@@ -232,9 +240,9 @@ class CacheFileSystem(StrictFileSystem):
         refuse_tag(options)
         if max_gap is not None or not isinstance(paths, list):
             return list(super().cat_ranges(paths, starts, ends, max_gap))  # It refuses these.
-        if not isinstance(starts, list):
+        if not isinstance(starts, Iterable):
             starts = [starts] * len(paths)
-        if not isinstance(ends, list):
+        if not isinstance(ends, Iterable):
             ends = [ends] * len(paths)
         bounds = zip(paths, starts, ends, strict=True)
         results = self._read_many(paths, [(start or None, end) for _, start, end in bounds])
@@ -253,7 +261,7 @@ class CacheFileSystem(StrictFileSystem):
         is_forward_range = first >= 0 and (end is None or end > first)
         if not name or not is_forward_range:
             # The size and the data must come from the same version.
-            with self._open_version(name, tag) as file, translate_errors(path):
+            with self._open_version(TaskQuery(name, tag)) as file, translate_errors(path):
                 return file.read_slice(start, end)
         with translate_errors(path):
             task = TaskQuery(name, tag)
@@ -287,7 +295,9 @@ class CacheFileSystem(StrictFileSystem):
         """
         refuse_tag(options)
         if is_dir(lpath):
-            return  # fsspec calls us again for each file in it.
+            if not os.listdir(lpath):  # Otherwise fsspec calls us again for each file in it.
+                self.makedirs(rpath)
+            return
         open_mode, size = _to_open_mode(mode), os.path.getsize(lpath)
         callback.set_size(size)
         mask = find_inherited_mask(Path(lpath), Path(root or lpath))
@@ -434,6 +444,11 @@ class CacheFileSystem(StrictFileSystem):
 
     def _copy_entry(self, step: CopyStep, *, move: bool) -> None:
         task, (name, tag) = step
+        if step.is_marker:
+            self._markers.add(name, tag)
+            if move:
+                self._markers.delete(task.name.removesuffix("/"), task.tag)
+            return
         source = TaskQuery(task.name, task.tag)
         request = CopyRequest(source, name, tag, replace=True, move=move, spares_directory=True)
         target = TaskQuery(name, tag)
@@ -443,21 +458,29 @@ class CacheFileSystem(StrictFileSystem):
     def _connect(self) -> ControlClient:
         return self._cache._start_call(None)
 
-    def mkdir(self, path: str, create_parents: bool = True, **_options: Any) -> None:
-        """Do nothing, because directories exist implicitly, as in an object store."""
+    def mkdir(self, path: str, create_parents: bool = True, **options: Any) -> None:
+        """Do what `makedirs` does. As in S3, a folder needs no parent."""
+        refuse_tag(options)
+        self.makedirs(path)
 
     def makedirs(self, path: str, exist_ok: bool = False) -> None:
-        """Do nothing; see `mkdir`."""
+        """Create a folder and its parents. As in S3, it is no error if it exists."""
+        if not isinstance(path, ParentPath):
+            self._markers.make_folders(self._strip_protocol(path))
 
     def rmdir(self, path: str) -> None:
-        """Do nothing; see `mkdir`."""
+        """Delete an empty folder."""
+        self._markers.remove_folder(self._strip_protocol(path))
 
-    def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
+    def rm(
+        self, path: Any, recursive: bool = False, maxdepth: int | None = None, **options: Any
+    ) -> None:
         """Delete entries on all nodes, including those under `path` if `recursive`.
 
         A directory task can only be deleted as a whole, so `maxdepth` spares it. Nothing is deleted
         if one of the paths is missing or cannot be deleted.
         """
+        refuse_tag(options)
         tasks = self._delete_planner.plan(path, recursive=recursive, maxdepth=maxdepth)
         for cid, tag in dict.fromkeys((task.name, task.tag) for task in tasks):
             # Another client may have been faster.
@@ -503,44 +526,69 @@ class CacheFileSystem(StrictFileSystem):
     ) -> Any:
         """Open a file as fsspec does, except that closing a compressed one publishes it."""
         method = get_compression(path, compression)
-        if method is None or mode not in ("wb", "xb"):
+        if method is None or mode not in _WRITE_MODES:
             return super().open(path, mode, block_size, cache_options, method, **options)
         file = super().open(path, mode, **options)
-        return CompressedWriter(compr[method](file, mode="w"), file)
+        return CompressedWriter(compr[method](file, mode="a" if mode == "ab" else "w"), file)
 
     def _open(
-        self, path: str, mode: str = "rb", autocommit: bool = True, **options: Any
+        self,
+        path: str,
+        mode: str = "rb",
+        block_size: int | None = None,
+        autocommit: bool = True,
+        **options: Any,
     ) -> io.BufferedIOBase:
         refuse_tag(options)
-        name, tag = split_tag(path)
-        if mode in ("wb", "xb"):
-            is_exclusive = mode == "xb"
-            # This only fails early. The node checks again, atomically, when the file is closed.
-            if is_exclusive and self.exists(path):
-                raise make_os_error(errno.EEXIST, path)
-            return self._cache._open_writer(
-                name,
-                tag,
-                Deadline(),
-                is_exclusive=is_exclusive,
-                copies=self._copies,
-                autocommit=autocommit,
-                writer_type=FileWriter,
-            )
+        if mode in _WRITE_MODES:
+            return self._open_writer(path, mode, autocommit=autocommit)
         if mode != "rb":
-            raise NotImplementedError(f"invalid mode: {mode!r}\nhint: use 'rb', 'wb' or 'xb'")
+            raise NotImplementedError(f"invalid mode: {mode!r}\nhint: use 'rb', 'wb', 'xb' or 'ab'")
         is_checked = vars(self._thread_state).pop("checked_path", None) == path
-        file, path = self._open_version(name, tag), join_tag(name, tag)
-        return FooterCheckingReader(file, path, tag, self._footers, may_reuse_footer=is_checked)
+        file = self._open_version(TaskQuery(*split_tag(path)))
+        return FileReader(
+            self, path, file, self._footers, block_size=block_size, may_reuse_footer=is_checked
+        )
 
-    def _open_version(self, name: str, tag: str) -> EntryFile:
-        if not name:
-            raise make_os_error(errno.ENOENT, name)
-        task, deadline = TaskQuery(name, tag), Deadline()
-        request = ContentRequest(task, sparse=not self._whole, only_if_file=True, fails_fast=True)
-        with translate_errors(join_tag(name, tag)):
-            file = EntryFile(partial(self._cache._connect, deadline), deadline, request)
-        note_directory(file.found, tag)
+    def _reopen(
+        self, path: str, found: ContentResult, position: int, block_size: int
+    ) -> FileReader:
+        """Open a file that was pickled. Footers that others have read here do not concern it."""
+        _, tag = split_tag(path)
+        task = TaskQuery(found.name, tag, blob_id=found.blob_id)
+        file = self._open_version(task, found.path or None)
+        file.seek(position)
+        return FileReader(
+            self, path, file, ParquetFooters(), block_size=block_size, may_reuse_footer=False
+        )
+
+    def _open_version(self, task: TaskQuery, member: str | None = None) -> CacheableFile:
+        if not task.cid:
+            raise make_os_error(errno.ENOENT, task.cid)
+        deadline = Deadline()
+        request = ContentRequest(
+            task, member, sparse=not self._whole, only_if_file=True, fails_fast=True
+        )
+        with translate_errors(join_tag(task.cid, task.tag)):
+            file = CacheableFile(partial(self._cache._connect, deadline), deadline, request)
+        note_directory(file.found, task.tag)
+        return file
+
+    def _open_writer(self, path: str, mode: str, *, autocommit: bool) -> FileWriter:
+        is_exclusive = mode == "xb"
+        # This only fails early. The node checks again, atomically, when the file is closed.
+        if is_exclusive and self.exists(path):
+            raise make_os_error(errno.EEXIST, path)
+        file = self._cache._open_writer(
+            *split_tag(path),
+            Deadline(),
+            is_exclusive=is_exclusive,
+            copies=self._copies,
+            autocommit=autocommit,
+            writer_type=AppendWriter if mode == "ab" else FileWriter,
+        )
+        assert isinstance(file, FileWriter)
+        file.attach(self, path, mode)
         return file
 
     def _look_up(self, name: str, tag: str) -> StatResult:

@@ -52,7 +52,7 @@ class _GlobView(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no type
         return found
 
     def info(self, path: str, **options: Any) -> FileInfo:
-        return self._files.info(join_tag(path, self._tag), **options) | {"name": path}
+        return {**self._files.info(join_tag(path, self._tag), **options), "name": path}
 
     def exists(self, path: str, **options: Any) -> bool:
         return self._files.exists(join_tag(path, self._tag), **options)

@@ -6,14 +6,18 @@ child `/b` of `out`.
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from datetime import UTC, datetime
 from glob import has_magic
 from typing import Any
 
 from fsspec.spec import AbstractFileSystem
+from fsspec.utils import tokenize
 
 from gossipcache.model.results import ClusterEntry, StatResult
+from gossipcache.system.paths import make_os_error
 
 FileInfo = dict[str, Any]
 """What fsspec's `info` returns: at least a `name`, a `size` and a `type`."""
@@ -43,6 +47,24 @@ class StrictFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has 
     def isdir(self, path: str) -> bool:
         """Return whether `path` is a directory, or raise if we cannot find out."""
         return self._find_type(path) == "directory"
+
+    def modified(self, path: str, **options: Any) -> datetime:
+        """Return when `path` was published, to the second. A folder raises `IsADirectoryError`."""
+        info = self.info(path, **options)
+        if "mtime" not in info:
+            raise make_os_error(errno.EISDIR, path)
+        return datetime.fromtimestamp(info["mtime"], UTC)
+
+    def created(self, path: str) -> datetime:
+        """Return what `modified` does, because each write creates a file anew."""
+        return self.modified(path)
+
+    def checksum(self, path: str, **options: Any) -> int:
+        """Return a number that changes with the content. Copies of an entry have the same one."""
+        info = self.info(path, **options)
+        if "digest" not in info:
+            return int(tokenize(info), 16)
+        return int(info["digest"].partition(":")[2], 16)
 
     def is_pattern(self, path: str) -> bool:
         """Return whether `path` has wildcards other than `?tag=`, and is not an existing name."""
@@ -99,9 +121,13 @@ class StrictFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has 
         maxdepth: int | None = None,
         withdirs: bool = False,
         detail: bool = False,
+        prefix: str = "",
         **options: Any,
     ) -> Any:
-        """List the files below `path`. A file stands in for a directory with the same path."""
+        """List the files below `path`. A file stands in for a directory with the same path.
+
+        As in s3fs, `prefix` selects those whose path below `path` starts with it.
+        """
         path = self._strip_protocol(path)
         found: dict[str, FileInfo] = {}
         if withdirs and path:
@@ -110,4 +136,7 @@ class StrictFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has 
         for _, directories, files in self.walk(path, maxdepth, detail=True, **options):
             infos = [*directories.values(), *files.values()] if withdirs else files.values()
             found |= {info["name"]: info for info in infos}
+        if prefix:
+            start = f"{path}/{prefix}" if path else prefix
+            found = {name: info for name, info in found.items() if name.startswith(start)}
         return dict(sorted(found.items())) if detail else sorted(found)

@@ -11,9 +11,16 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 from weakref import ref
 
+from fsspec.spec import AbstractFileSystem
+
+from gossipcache.client.fsspec.appends import Append, find_appendable
 from gossipcache.client.fsspec.errors import translate_write_errors
-from gossipcache.client.library.file import EntryWriter, find_text_wrappers
-from gossipcache.client.transport.responses import Upload
+from gossipcache.client.library.file import (
+    WRITE_BUFFER_BYTES,
+    EntryWriter,
+    PendingImport,
+    find_text_wrappers,
+)
 from gossipcache.client.transport.warnings import warning_handler
 from gossipcache.errors import (
     Conflict,
@@ -74,8 +81,24 @@ class FileWriter(EntryWriter):
     no text, so `close` goes by the state before the question.
     """
 
+    blocksize = WRITE_BUFFER_BYTES
     _had_pending_text = False
     compressor: ref[io.BufferedIOBase] | None = None
+
+    def attach(self, fs: AbstractFileSystem, path: str, mode: str) -> None:
+        """Set the attributes that all of fsspec's files have."""
+        self.fs, self.path, self.mode = fs, path, mode
+        self.full_name = fs.unstrip_protocol(path)
+
+    @property
+    def loc(self) -> int:
+        return self.tell()
+
+    def flush(self, force: bool = False) -> None:
+        """Send nothing. With `force`, which ends a file in fsspec, publish it as `close` does."""
+        super().flush()
+        if force:
+            self.close()
 
     @property
     def closed(self) -> bool:
@@ -121,7 +144,7 @@ class FileWriter(EntryWriter):
             )
         self._prepare_end_of_block()
 
-    def _send(self, data: ReadableBuffer) -> Upload:
+    def _send(self, data: ReadableBuffer) -> PendingImport:
         with self._translate_errors():
             return super()._send(data)
 
@@ -135,6 +158,25 @@ class FileWriter(EntryWriter):
                 if self._request.replace or error.code != Conflict.code:
                     raise
                 raise FileExistsError(errno.EEXIST, error.message, self.name) from error
+
+
+class AppendWriter(FileWriter):
+    """Adds its content to the end of a file when it is closed; see `Append`."""
+
+    def attach(self, fs: AbstractFileSystem, path: str, mode: str) -> None:
+        """Also move the position to the end of the file, or raise if it cannot be appended to."""
+        super().attach(fs, path, mode)
+        task = TaskQuery(str(self.name), self._request.tag)
+        try:
+            with self._translate_errors():
+                current = find_appendable(self._find_node(), task)
+        except BaseException:
+            self.discard()
+            raise
+        self._size = 0 if current is None else current.size
+
+    def _start_upload(self) -> PendingImport:
+        return Append(self._find_node, self._request)
 
 
 def log_warnings(result: ImportResult) -> None:

@@ -11,7 +11,7 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 from weakref import finalize
 
 from msgspec.structs import replace
@@ -21,7 +21,7 @@ from gossipcache.client.library.arguments import require_byte_view
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.client.transport.caller_errors import raise_if_callers
 from gossipcache.client.transport.deadline import Deadline
-from gossipcache.client.transport.responses import ContentStream, Upload
+from gossipcache.client.transport.responses import ContentStream
 from gossipcache.errors import Conflict, GossipcacheError, Interrupted, IsDirectory, TimedOut
 from gossipcache.model.ids import is_sha256_cid
 from gossipcache.model.results import ContentResult, ImportResult
@@ -319,6 +319,16 @@ class EntryFile(io.RawIOBase):
         self._is_cached = content.is_cached
 
 
+class PendingImport(Protocol):
+    """Takes the content of an `EntryWriter`. Closing it before `finish` publishes nothing."""
+
+    def send(self, part: ReadableBuffer, /) -> None: ...
+
+    def finish(self) -> ImportResult: ...
+
+    def close(self) -> None: ...
+
+
 class EntryWriter(io.BufferedIOBase):
     """A file that streams into the cache, and publishes its content when it is closed.
 
@@ -343,7 +353,7 @@ class EntryWriter(io.BufferedIOBase):
         self._deadline = deadline
         self._request = request
         self._autocommit = autocommit
-        self._upload: Upload | None = None
+        self._upload: PendingImport | None = None
         self._buffer = bytearray()
         self._size = 0
         self._is_finished = False
@@ -499,7 +509,7 @@ class EntryWriter(io.BufferedIOBase):
         else:
             super().close()
 
-    def _send(self, data: ReadableBuffer) -> Upload:
+    def _send(self, data: ReadableBuffer) -> PendingImport:
         """Send the buffer and then `data`, starting the upload if necessary."""
         if self._has_failed:
             raise Interrupted(
@@ -509,7 +519,7 @@ class EntryWriter(io.BufferedIOBase):
         self._deadline.restart()
         try:
             if self._upload is None:
-                self._upload = self._find_node().start_upload(self._request, is_open_ended=True)
+                self._upload = self._start_upload()
             self._upload.send(self._buffer)
             self._upload.send(data)
         except BaseException:
@@ -517,6 +527,9 @@ class EntryWriter(io.BufferedIOBase):
             raise
         self._buffer, self._has_failed = bytearray(), False
         return self._upload
+
+    def _start_upload(self) -> PendingImport:
+        return self._find_node().start_upload(self._request, is_open_ended=True)
 
 
 class TextEntryWriter(io.TextIOWrapper):
