@@ -119,3 +119,12 @@ def test_rmdir_deletes_only_empty_folder(marked, node, tmp_path):
     for path in ("d/empty", "vanished"):
         marked.rmdir(path)
     assert list_names(node) == ["d/", "d/sub/", "d/sub/a"]
+
+
+def test_keep_last_does_not_count_empty_folder(files, node):
+    for step in (1, 2):
+        files.makedirs(f"run/{step}")
+        files.pipe(f"run/{step}/weights", b"1")
+    files.makedirs("run/3")
+    node.delete_prefix("run/", keep_last=1)
+    assert list_names(node) == ["run/2/", "run/2/weights"]

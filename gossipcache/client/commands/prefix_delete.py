@@ -11,7 +11,7 @@ from gossipcache.client.commands.batches import (
     run_concurrently,
     run_remaining,
 )
-from gossipcache.client.commands.folder_listing import require_complete
+from gossipcache.client.commands.folder_listing import is_marker, require_complete
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import (
     Conflict,
@@ -42,7 +42,8 @@ def plan_deletion(client: ControlClient, prefix: str, keep_last: int) -> PrefixD
     listing = client.list_cluster_tasks(prefix)
     tasks = sorted(require_complete(listing, prefix), key=lambda task: task.last_change)
     # An image that was pushed by its digest is no version of a tag, so it must not displace one.
-    versions = [task for task in tasks if not _is_image_by_digest(task)]
+    # Nor must an empty folder, which a save that was interrupted leaves behind.
+    versions = [task for task in tasks if not (_is_image_by_digest(task) or is_marker(task))]
     newest = list(dict.fromkeys(_identify_unit(task, prefix) for task in reversed(versions)))
     kept_units = set(newest[:keep_last])
     if keep_last:
