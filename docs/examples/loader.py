@@ -15,7 +15,8 @@ from gossipcache import Cache
 class Samples:
     def __init__(self, folder: str) -> None:
         self.cache = Cache()
-        self.names = [entry.name for entry in self.cache.list(folder)]
+        names = (entry.name for entry in self.cache.list(folder))
+        self.names = [name for name in names if not name.endswith("/")]  # Skip folder markers.
 
     def __len__(self) -> int:
         return len(self.names)
