@@ -3,6 +3,8 @@
 Our timeouts suit a node that answers within milliseconds. A full modem or a backlog delays every
 message, so a node that has just answered one request late gets more time for the others. One that
 is silent has earned none, and is given up as soon as ever.
+
+Only answers count. If any message extended a timeout, other traffic would hide a hung disk.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Every write of a name has a unique *dot*. Its *context* has the highest counter of each branch whose
 writes it replaces. Two writes are concurrent if neither one's context covers the other's dot.
+
+One counter for each publisher would not do, because a restored disk or a wrong clock would repeat
+it. A write without a quorum therefore has a random branch.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Open further logins to a host, over which `striping` can spread a stream."""
+"""Open further logins to a host, over which `striping` can spread a stream.
+
+Each runs `scripts/lane.sh` instead of Python, so it costs the host little and leaves nothing.
+"""
 
 from __future__ import annotations
 

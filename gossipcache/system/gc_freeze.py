@@ -11,7 +11,7 @@ from contextlib import contextmanager
 def freeze_gc_after_imports() -> Iterator[None]:
     """Suspend garbage collection while importing a node's modules, then freeze the objects.
 
-    They live as long as the process, and scanning them took an eighth of startup and shutdown time.
+    They live as long as the process, so scanning them would only slow down startup and shutdown.
     """
     gc.disable()
     try:

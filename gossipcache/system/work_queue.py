@@ -2,6 +2,7 @@
 
 A job that waits here has started no timer, so a backlog cannot make a healthy machine look dead.
 As in TCP, the window is clocked by completions: a job starts when another has ended.
+Pacing by the lag of the event loop would miss a bottleneck in a disk or in another machine.
 
 A job that only waits, or that takes long, must not hold up the others. It therefore loses its
 place in the window, but goes on running, once it waits for its client, once later jobs have

@@ -57,7 +57,7 @@ resources:
     cpu: 100m
     memory: 256Mi
   limits:
-    # A million entries peaked at 5.3 GiB; see docs/how-to/operate-cluster.md.
+    # Enough for about a million entries; see docs/how-to/operate-cluster.md.
     memory: 6Gi
 nodeSelector: {}
 tolerations: []

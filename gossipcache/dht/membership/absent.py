@@ -3,6 +3,9 @@
 A member that has stopped, or has been reaped, may be back and unable to dial us: it may have
 reaped us too, or we may be behind a firewall. So its address is kept without a time limit. The cost
 is limited instead, by the number of addresses and by the rate of the dials.
+
+The addresses are kept apart from the member list, because commands count the listed members, and
+wait for them.
 """
 
 from __future__ import annotations

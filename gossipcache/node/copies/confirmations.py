@@ -7,6 +7,8 @@
 The last holder to mark a blob was therefore confirmed by holders that stay, so enough copies
 remain. A node that is draining has marked all of its blobs. `tests/node/space/eviction_model.py`
 checks every interleaving of these steps.
+
+Marks need no quorum and no timeouts, unlike grants from the schedulers.
 """
 
 from __future__ import annotations

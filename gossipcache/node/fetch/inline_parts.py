@@ -5,6 +5,8 @@ But other messages wait behind the parts, and every reader takes a whole copy. A
 keeps few parts in flight, and a holder leaves a blob that is in demand to the swarm.
 
 A slow link is no reason for a download, whose many connections would starve each other there.
+
+One long message would stall all others on a slow link, and raise the memory of each connection.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 After the comparison with an `Outline`, we make room for the files that differ, and get them by the
 route that `plan` chooses. The node never opens the output, so it may run as another user.
+
+If the cache has room, it gets the output's pieces before the download, and not after it. The
+download is then an ordinary one, and the node serves those pieces to the machines that lack them.
 """
 
 from __future__ import annotations
