@@ -133,17 +133,20 @@ class OriginClient(ABC):
             yield response
 
     async def fetch_headers(
-        self, path: str, auth: OriginAuth, headers: Mapping[str, str]
+        self, path: str, auth: OriginAuth, headers: Mapping[str, str], *, explain_404: bool = False
     ) -> httpx2.Headers:
         """Return the headers of a file, with HEAD if the origin allows it.
 
         A refused HEAD is repeated as a GET, whose body is not read. Some origins refuse only HEAD,
-        such as ECR Public, and the others give their reason only in a body.
+        such as ECR Public, and the others give their reason only in a body. With `explain_404`,
+        so is one that finds nothing, to learn what is missing.
         """
         async with self._follow_redirects("HEAD", path, auth, headers) as (response, _):
             if response.is_success:
                 return response.headers
-            if response.status_code not in (400, 401, 403, 405, 501):
+            is_refused = response.status_code in (400, 401, 403, 405, 501)
+            needs_reason = explain_404 and response.status_code == 404
+            if not (is_refused or needs_reason):
                 raise self._translate_status(response, b"", path)
         async with self.open("GET", path, auth, headers) as response:
             return response.headers

@@ -156,9 +156,9 @@ class BucketMirror(OriginClient):
                 if request.exchange.response_started:
                     raise
                 request.exchange.response_headers.pop("content-range", None)  # From a 416.
-        data = await self._responses.revalidate(
-            ("s3", self.bucket, self.address, path), partial(self._head, path)
-        )
+        # Only a response with a body can tell `NoSuchBucket` from `NoSuchKey`.
+        head = partial(self._head, path, explain_404=request.operation == "GetObject")
+        data = await self._responses.revalidate(("s3", self.bucket, self.address, path), head)
         version = decode_json(data, _ObjectVersion)
         if not self._matches_listing(path, version):
             raise NodeUnreachable(
@@ -199,8 +199,9 @@ class BucketMirror(OriginClient):
         except IntegrityError as error:  # Its usual status would blame the request.
             raise S3Error(502, "InternalError", error.message, error.hint) from error
 
-    async def _head(self, path: str) -> bytes:
-        found = await self.fetch_headers(path, self._auth, {"x-amz-checksum-mode": "ENABLED"})
+    async def _head(self, path: str, *, explain_404: bool) -> bytes:
+        wanted = {"x-amz-checksum-mode": "ENABLED"}
+        found = await self.fetch_headers(path, self._auth, wanted, explain_404=explain_404)
         # Headers are bytes. The gateway represents them as Latin-1.
         headers = {name.decode().lower(): text.decode("latin-1") for name, text in found.raw}
         size, etag = parse_uint(headers.get("content-length")), headers.get("etag", "")

@@ -237,6 +237,26 @@ def test_mirror_forgets_object_when_origin_has_deleted_it(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("path", ["data?list-type=2", "data/key"])
+def test_mirror_says_no_such_bucket_when_origin_lacks_it(
+    bucket: FakeBucket, gateways: list[GatewayClient], monkeypatch: pytest.MonkeyPatch, path: str
+) -> None:
+    monkeypatch.setattr(bucket, "route", lambda _request: make_error(404, "NoSuchBucket"))
+    response = send(gateways[0], path)
+    assert response.status == 404
+    assert b"<Code>NoSuchBucket</Code>" in response.body
+
+
+@pytest.mark.slow
+def test_mirror_asks_origin_once_when_head_finds_nothing(
+    bucket: FakeBucket, gateways: list[GatewayClient]
+) -> None:
+    bucket.log.clear()
+    assert send(gateways[0], "data/absent", "HEAD").status == 404
+    assert [request.method for request in bucket.log] == ["HEAD"]
+
+
+@pytest.mark.slow
 def test_mirror_remembers_object_when_origin_has_refused_one_node(
     bucket: FakeBucket, gateways: list[GatewayClient], monkeypatch: pytest.MonkeyPatch
 ) -> None:
