@@ -31,6 +31,7 @@ from gossipcache.gateway.mirror.origin import OriginClient, OriginReason, Reques
 from gossipcache.httpd.exchange import parse_uint
 from gossipcache.model.fields import JsonObject
 from gossipcache.model.ids import is_hex_digest
+from gossipcache.system.text import extract_value
 
 if TYPE_CHECKING:
     import httpx2
@@ -94,7 +95,8 @@ class UpstreamHub(OriginClient):
         if token or self._token_file is None:
             return token
         setting = "gateway.hub_token_file"
-        return (await read_credentials_file(self._token_file, setting, "hf auth login")).strip()
+        text = await read_credentials_file(self._token_file, setting, "hf auth login")
+        return extract_value(text)
 
     async def has_repository(self, repository: Repository, token: str) -> bool:
         """Return whether the upstream has a repository with this name that the caller can see."""

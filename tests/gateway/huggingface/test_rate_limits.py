@@ -84,10 +84,11 @@ def test_token_fetches_nothing_for_others_when_model_has_become_gated(
     assert get(gateway, path).status == (429 if is_limited else 403)
 
 
-def test_token_file_may_have_byte_order_mark(
-    hub: FakeHub, gateway: GatewayClient, token_file: Path
+@pytest.mark.parametrize("form", ["\ufeff{}\r\n", '# The lab\'s.\n"{}"  # until May\n'])
+def test_token_file_may_have_byte_order_mark_quotes_and_comments(
+    hub: FakeHub, gateway: GatewayClient, token_file: Path, form: str
 ) -> None:
-    token_file.write_text(f"{HUB_TOKEN}\r\n", encoding="utf-8-sig")
+    token_file.write_text(form.format(HUB_TOKEN), encoding="utf-8")
     assert get(gateway, "/api/models/me/model").status == 200
     assert {request.headers["authorization"] for request in hub.log} == {f"Bearer {HUB_TOKEN}"}
 
