@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import socket
 import subprocess
 import sys
@@ -22,6 +21,7 @@ from gossipcache.home.directory import Home
 from gossipcache.home.node_lock import read_running_node
 from gossipcache.model.results import NodeStatus
 from gossipcache.requests import MembersRequest, RingRequest, StatusRequest
+from gossipcache.system.disk import OsDisk
 from gossipcache.system.fork_safety import close_in_forked_children, fork_lock
 from gossipcache.system.gc_freeze import freeze_gc_after_imports
 
@@ -159,7 +159,8 @@ def cluster(
         for node in started:
             node.kill()
             node.close()
-        shutil.rmtree(directory, ignore_errors=True)
+        with suppress(OSError):
+            OsDisk().remove(directory)
 
 
 def _wait_for_ring(node: LocalNode, schedulers: int) -> None:
@@ -175,7 +176,8 @@ def _exit_when_parent_dies(home: Path) -> None:
     """Exit and remove the cluster's files once the test process has died."""
     sys.stdin.read()  # Returns when the parent's end of the socket is closed.
     for _ in range(CLEANUP_ATTEMPTS):
-        shutil.rmtree(home.parent, ignore_errors=True)  # Other nodes may still write there.
+        with suppress(OSError):  # Other nodes may still write there.
+            OsDisk().remove(home.parent)
         if not home.parent.exists():
             break
     os._exit(1)

@@ -9,6 +9,7 @@ import pytest
 from gossipcache import Cache
 from gossipcache.errors import UsageError
 from gossipcache.system.disk import OsDirHandle
+from gossipcache.testing import cluster
 
 DEPTH = 1100
 
@@ -41,6 +42,22 @@ def test_deep_directory_is_written_in_linear_time_and_removed(cache, tmp_path, m
     cache.delete("deep")
     assert not checkout.exists()
     assert not list(checkout.parents[2].glob(".trash*"))
+
+
+@pytest.mark.slow
+def test_get_or_create_and_cluster_clean_up_after_deep_directory():
+    outputs = []
+
+    def create(output):
+        outputs.append(output)
+        subprocess.run(["mkdir", "-p", f"{output}{'/d' * DEPTH}"], check=True)
+        (output / ("d/" * DEPTH) / "file").write_bytes(b"data")
+
+    with cluster(1) as (node,):
+        checkout = node.get_or_create("deep", create)
+        assert (checkout / ("d/" * DEPTH) / "file").read_bytes() == b"data"
+    assert not outputs[0].parent.exists()
+    assert not node.home.exists()
 
 
 def test_watch_example_loads_a_version_when_publisher_is_ahead(cache, monkeypatch):

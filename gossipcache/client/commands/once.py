@@ -40,6 +40,7 @@ from gossipcache.home.host import get_umask
 from gossipcache.home.node_lock import is_outdated
 from gossipcache.model.results import ImportResult, Progress, ProgressCallback
 from gossipcache.requests import ClaimRequest, ImportRequest, StatRequest, TaskQuery
+from gossipcache.system.disk import OsDisk
 from gossipcache.system.paths import is_dir
 
 MAX_ATTEMPTS = 3
@@ -116,9 +117,9 @@ def _create_output(
     parent = get_scratch_directory()
     with (
         register_scratch(client.home, Path(parent, _SCRATCH_PREFIX)) as token,
-        tempfile.TemporaryDirectory(prefix=f"{_SCRATCH_PREFIX}{token}", dir=parent) as directory,
+        _create_temporary_directory(parent, f"{_SCRATCH_PREFIX}{token}") as directory,
     ):
-        path = Path(directory, "output")
+        path = directory / "output"
         with client.deadline.pause():
             create(path)
         if not path.exists():
@@ -127,6 +128,16 @@ def _create_output(
                 "have the function write to the path that it receives",
             )
         yield path
+
+
+@contextmanager
+def _create_temporary_directory(parent: str, prefix: str, suffix: str = "") -> Iterator[Path]:
+    """Unlike `TemporaryDirectory`, this removes a tree of any depth."""
+    directory = Path(tempfile.mkdtemp(suffix, prefix, parent))
+    try:
+        yield directory
+    finally:
+        OsDisk().remove(directory)
 
 
 def _import_output(
@@ -199,8 +210,8 @@ def save_private_result(output: Path, target: str, *, overwrite: bool) -> None:
             )
         # Staging on the target's file system makes each file appear at once.
         parent = target if is_existing_directory else os.path.dirname(target)
-        with tempfile.TemporaryDirectory(STAGING_SUFFIX, STAGING_PREFIX, parent) as directory:
-            staged = Path(directory, "output")
+        with _create_temporary_directory(parent, STAGING_PREFIX, STAGING_SUFFIX) as directory:
+            staged = directory / "output"
             move_output(output, staged)
             if is_existing_directory:
                 _merge_directory(staged, Path(target))
@@ -238,7 +249,6 @@ def _merge_directory(source: Path, target: Path) -> None:
     from gossipcache.files.output_options import FileAttributes, OutputOptions
     from gossipcache.files.scan import scan_tree
     from gossipcache.files.tree_update import TreeUpdate
-    from gossipcache.system.disk import OsDisk
 
     disk, options = OsDisk(), OutputOptions(get_umask(), overwrite=True)
     tree, token = scan_tree(disk, source, follow_links=False), os.urandom(8).hex()
