@@ -7,6 +7,7 @@ import trio
 
 from gossipcache.admin.admission import join_with_secret
 from gossipcache.cli.options import read_token_argument
+from gossipcache.daemon.listeners import load_tls_context
 from gossipcache.daemon.token_file import TokenFile
 from gossipcache.errors import UsageError
 from gossipcache.files.exclude_files import read_exclude_files
@@ -115,6 +116,20 @@ def test_update_config_keeps_comment_in_another_encoding(path):
 def test_cluster_secret_gives_the_same_cluster_with_a_mark(tmp_path):
     clean = join(save(tmp_path / "clean", HEX), "a")
     assert join(save(tmp_path / "marked", FORMS["Windows"](f"{HEX}\n")), "b") == clean
+
+
+@pytest.mark.parametrize("text", [f'"{HEX}"', f"{HEX}  # lab", f"# lab\n{HEX}", f"{HEX}\n#lab"])
+def test_cluster_secret_with_quotes_or_comment_is_refused_unless_meant(path, text):
+    with pytest.raises(UsageError, match="quotes or a comment"):
+        join(save(path, text))
+    cluster_id = join(save(path, f"\n{text}"))
+    assert join(save(path, text)) == cluster_id, "a member keeps its keys"
+
+
+def test_gateway_certificate_is_refused_when_saved_as_utf_16(path):
+    save(path, "-----BEGIN CERTIFICATE-----".encode("utf-16"))
+    with pytest.raises(UsageError, match="UTF-16"):
+        load_tls_context(str(path), None)
 
 
 def test_node_keeps_keys_that_derive_from_a_mark(tmp_path):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import errno
 import hashlib
 import random
+import re
 import socket
 import ssl
 import time
@@ -70,7 +71,7 @@ from gossipcache.protocol.messages.rpc import HandshakeRefusal
 from gossipcache.protocol.policy import MAX_POLICY_BYTES
 from gossipcache.protocol.signing import Identity
 from gossipcache.system.paths import make_os_error
-from gossipcache.system.text import decode_typed_text
+from gossipcache.system.text import decode_typed_text, strip_quotes
 
 REQUEST_TIMEOUT_S = 5.0
 BUSY_RETRY_TIMEOUT_S = 60.0
@@ -181,7 +182,7 @@ def join_with_secret(home: Home, secret_path: Path, seeds: Iterable[Address]) ->
     so concurrently, because they all derive the same certificate authority.
 
     Raises:
-        UsageError: The secret is too short.
+        UsageError: The secret is too short, or has quotes or a comment.
         Conflict: The node belongs to another cluster.
     """
     home.prepare()
@@ -212,7 +213,24 @@ def _read_cluster_secret(home: Home, path: Path) -> bytes:
     literal, _ = _derive_cluster(home, data.strip())
     if current is not None and current.cluster_id == literal.cluster_id:
         return data.strip()
-    return decode_typed_text(data, path).encode(errors="surrogateescape").strip()
+    text = decode_typed_text(data, path)
+    _check_secret_is_bare(text, path)
+    return text.encode(errors="surrogateescape").strip()
+
+
+def _check_secret_is_bare(text: str, path: Path) -> None:
+    """Refuse quotes and comments, because a copy without them would form another cluster.
+
+    They cannot be dropped, because the keys of an existing cluster may derive from them.
+    """
+    if text.startswith(("\n", "\r\n")):
+        return
+    secret = text.strip()
+    if strip_quotes(secret) != secret or re.search(r"^#\s|\s#", secret):
+        raise UsageError(
+            f"invalid cluster secret in {path}: it has quotes or a comment",
+            "remove them; if they are part of the secret, start the file with an empty line",
+        )
 
 
 def _derive_cluster(home: Home, secret: bytes) -> tuple[Credentials, Identity]:

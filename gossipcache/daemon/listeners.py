@@ -24,6 +24,7 @@ from gossipcache.httpd.server import HttpServer
 from gossipcache.model.ids import Address
 from gossipcache.node.node import Node
 from gossipcache.requests import Role
+from gossipcache.system.text import read_typed_text
 
 LISTEN_BACKLOG = 1024
 PRIVATE_SOCKET_MODE = 0o600
@@ -240,7 +241,7 @@ def load_tls_context(cert: str | None, key: str | None) -> ssl.SSLContext | None
         return None
     for path in (cert, key or cert):
         try:
-            Path(path).read_bytes()  # The errors of `load_cert_chain` do not name the file.
+            read_typed_text(Path(path))  # The errors of `load_cert_chain` do not name the file.
         except OSError as error:
             raise UsageError(
                 f"cannot read {path}: {error.strerror}",
