@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Annotated, TypeVar, get_args
@@ -222,7 +223,7 @@ class UpstreamHub(OriginClient):
         has_size = file is not None and headers.get("content-length") == str(file.size)
         if headers.get("x-repo-commit") != commit.id and not (response.is_success and has_size):
             raise HubAccessDenied(
-                f"cannot fetch {url} from {self.address}: it responds with another page",
+                f"cannot read {repository.path} from {self.address}: it responds with another page",
                 "set HF_TOKEN to your Hub token",
             )
 
@@ -276,6 +277,10 @@ class UpstreamHub(OriginClient):
         except (NotFound, NotPermitted):
             return False
         return _is_reported_public(about)
+
+    def describe_path(self, path: str) -> str:
+        """Omit the commit and the file, which may be those of a private repository in the cache."""
+        return re.split("/[a-z-]+/[0-9a-f]{40}", super().describe_path(path))[0]
 
     def parse_reason(self, response: httpx2.Response, body: bytes) -> OriginReason:
         headers = response.headers

@@ -103,6 +103,10 @@ class OriginClient(ABC):
     ) -> GossipcacheError:
         """Return the error for a status from 400 to 499, other than 408 and 429."""
 
+    def describe_path(self, path: str) -> str:
+        """Return the part of a request's path that an error may show to the gateway's client."""
+        return unquote(urlsplit(path).path)
+
     @asynccontextmanager
     async def open(
         self,
@@ -191,7 +195,9 @@ class OriginClient(ABC):
                     return
         except (httpx2.RequestError, httpx2.InvalidURL, UnicodeError) as error:
             raise self._translate_connection_error(error) from error
-        raise NodeUnreachable(f"cannot fetch {first.path} from {self.address}: too many redirects")
+        raise NodeUnreachable(
+            f"cannot fetch {self.describe_path(path)} from {self.address}: too many redirects"
+        )
 
     async def _send(
         self,
@@ -365,7 +371,7 @@ class OriginClient(ABC):
     ) -> GossipcacheError:
         status = response.status_code
         reason = _sanitize_reason(self.parse_reason(response, body))
-        summary = f"cannot fetch {unquote(urlsplit(path).path)} from {self.address}"
+        summary = f"cannot fetch {self.describe_path(path)} from {self.address}"
         message = ": ".join(filter(None, (summary, f"status {status}", *reason)))
         if status == 429:
             error = RateLimited(message)

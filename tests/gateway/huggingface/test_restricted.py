@@ -71,6 +71,27 @@ def test_restricted_file_is_fetched_once_and_served_only_when_origin_agrees(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("status", [None, 302, 429, 500])
+def test_refusal_names_no_commit_or_file_of_private_repository(
+    hub: FakeHub, gateways: list[GatewayClient], monkeypatch: pytest.MonkeyPatch, status: int | None
+) -> None:
+    info = "/api/models/me/private"
+    assert get(gateways[0], info, HUB_TOKEN).status == 200
+    if status is not None:
+        response = OriginResponse(status, headers={"location": "https://sso.example/login"})
+        # Only HEAD, which checks the access, stops at a redirect to another server.
+        route = hub.route
+        monkeypatch.setattr(
+            hub, "route", lambda request: response if request.method == "HEAD" else route(request)
+        )
+    for path in (info, f"{info}/tree/main?forwarded=true", "/me/private/resolve/main/guess"):
+        refusal = get(gateways[0], path)
+        assert refusal.status >= 400
+        assert COMMIT not in str(refusal)
+        assert "model.bin" not in str(refusal)
+
+
+@pytest.mark.slow
 def test_restricted_file_is_served_to_earlier_callers_only_when_origin_is_down(
     hub: FakeHub, gateways: list[GatewayClient], monkeypatch: pytest.MonkeyPatch
 ) -> None:
