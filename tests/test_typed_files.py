@@ -101,6 +101,11 @@ def test_ambiguous_line_is_refused_by_its_number(path, kind, line):
         KINDS[kind][0](save(path, f"# first\n{line}\n"))
 
 
+def test_exclusions_may_end_their_lines_with_carriage_returns(path):
+    assert list(read_exclude_files(save(path, "*.log\r*.key\r"))) == ["*.log", "*.key"]
+    assert list(read_exclude_files(save(path, "Icon[\r]\n"))) == ["Icon[\r]"]
+
+
 def test_token_keeps_special_characters_inside_it(path):
     secret = f"#{HEX}\\'#\""
     assert read_tokens(save(path, f"read {secret}\n")) == [(secret, "")]

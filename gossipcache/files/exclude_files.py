@@ -21,7 +21,9 @@ def read_exclude_files(paths: Paths) -> Iterator[str]:
             text = read_typed_text(Path(path))
         except OSError as error:
             raise UsageError(f"cannot read {path}: {error.strerror}", "check the path") from error
-        for number, line in enumerate(re.split("\r?\n", text), 1):
+        # A pattern may contain a carriage return, as the name of a folder's icon does on macOS.
+        line_end = "\r?\n" if "\n" in text else "\r"
+        for number, line in enumerate(re.split(line_end, text), 1):
             if line and not line.lstrip().startswith("#"):
                 _check_pattern(line, f"line {number} of {path}")
                 yield line
