@@ -149,6 +149,12 @@ class WebDavFrontend(Frontend):
     async def _delete_collection(self, exchange: Exchange, folder: str) -> None:
         """Delete the files in a folder (RFC 4918, 9.6.1), unless it overlaps a directory."""
         headers = exchange.request.headers
+        # An unset variable in `run/$STEP/` must not select all of `run/`.
+        if exchange.request.target.partition("?")[0].endswith("//"):
+            raise UsageError(
+                f"cannot delete {folder!r}: the URL ends with two slashes",
+                "end it with one slash to delete every file in the folder",
+            )
         if headers.get("depth", "infinity") != "infinity":
             raise UsageError(f"invalid Depth: {headers['depth']!r}", "omit it to delete a folder")
         if any(name.startswith("if") for name in headers):

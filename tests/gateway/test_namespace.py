@@ -165,9 +165,10 @@ def test_delete_of_collection_removes_only_the_files_that_it_shows(gateways):
         two("DELETE", "/cache/purge/it"),
         two("DELETE", "/cache/purge/it/", headers={"Depth": "0"}),
         two("DELETE", "/cache/purge/it/", headers={"If-Match": '"other"'}),
+        two("DELETE", "/cache/purge//"),  # As from `purge/$UNSET/`.
         two("DELETE", "/cache/"),
     ]
-    assert [response.status for response in refusals] == [409, 400, 400, 405]
+    assert [response.status for response in refusals] == [409, 400, 400, 400, 405]
     assert len(one.node.list("purge/")) == 5
 
     assert two("DELETE", "/cache/purge/it/").status == 204
