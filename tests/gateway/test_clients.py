@@ -532,7 +532,7 @@ def test_rclone_webdav(gateways: Gateways, files: Path, tmp_path: Path) -> None:
     run("rclone", "copy", f"{one}/second", tmp_path)
     assert_same_tree(files, tmp_path)
     run("rclone", "purge", f"{two}/second")
-    assert gateways[0].node.list("dav/") == []
+    assert not gateways[0].node.list("dav/")
 
 
 def test_s3cmd(signed_gateways: Gateways, files: Path, tmp_path: Path) -> None:
