@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from gossipcache.errors import Conflict, EntryNotFound, NoSpace, QuorumLost
 from gossipcache.model.results import ImportResult
@@ -145,7 +146,9 @@ def test_repeat_keeps_version_history_and_previous_version() -> None:
         for name in world.running_names():
             again = await put(world, name, b"new", replace=True)
             assert (again.already_present, again.version) == (True, first.version)
-        assert await world.run_on_node("n0", lambda node: node.history(query("model"))) == history
+        later = await world.run_on_node("n0", lambda node: node.history(query("model")))
+        assert later.record_version > history.record_version
+        assert replace(later, record_version=history.record_version) == history
         assert await read_content(world, "n1", "model", version="previous") == b"old"
 
     run_in_cluster(test)
