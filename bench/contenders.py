@@ -11,7 +11,6 @@ import shlex
 import shutil
 import subprocess
 import time
-import venv
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
@@ -30,6 +29,8 @@ from bench.nodes import run_cluster, time_commands
 
 HTTP_PORT, HTTPS_PORT, SSH_PORT, NODE_PORT, TORRENT_PORT = 8080, 8443, 2222, 7101, 6881
 LIBTORRENT_REQUIREMENT = "libtorrent==2.1.1"
+LIBTORRENT_PYTHON = "python3.13"
+"""libtorrent has no wheels for a later Python."""
 _ROOT = Path(__file__).resolve().parent.parent
 
 _NGINX_CONFIG = """
@@ -298,7 +299,7 @@ def _ensure_libtorrent_venv() -> str:
     home = _ROOT / ".venv-bench"
     python, marker = home / "bin" / "python", home / ".installed"
     if not marker.exists() or marker.read_text() != LIBTORRENT_REQUIREMENT:
-        venv.create(home, with_pip=True, clear=True)
+        subprocess.run([LIBTORRENT_PYTHON, "-m", "venv", "--clear", home], check=True)
         subprocess.run(
             [python, "-m", "pip", "install", "--quiet", LIBTORRENT_REQUIREMENT], check=True
         )

@@ -191,7 +191,7 @@ class HostProcess:
         while True:
             try:
                 line = self._process.read_line()
-            except (RuntimeError, ValueError):
+            except RuntimeError, ValueError:
                 return
             self._views.apply_event(json.loads(line))
 

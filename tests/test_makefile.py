@@ -27,7 +27,7 @@ def run_make(
     target: str,
     *,
     python: str = "python",
-    version: tuple[int, int] = (3, 11),
+    version: tuple[int, int] = (3, 15),
     failing_module: str = "",
 ) -> list[str]:
     """Make `target` in `checkout` with `FAKE_PYTHON`, and return the calls that it logged."""

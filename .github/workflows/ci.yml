@@ -29,7 +29,7 @@ jobs:
           fetch-depth: 0
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       # Without root, the tests that use network namespaces would be skipped.
       # The run as a user reaches the checkout through the groups of its owner.
       - run: sudo --preserve-groups env "PATH=$PATH" "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" .ci/run ${{ matrix.targets }}

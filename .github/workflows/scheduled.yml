@@ -11,14 +11,13 @@ permissions:
 
 jobs:
   check:
-    name: ${{ matrix.runner }}, Python ${{ matrix.python }}
+    name: ${{ matrix.runner }}
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 120
     strategy:
       fail-fast: false
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
-        python: ["3.11", "3.15"]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -26,26 +25,22 @@ jobs:
           fetch-depth: 0
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version: "3.15"
       # Without root, the tests that use network namespaces would be skipped.
       # The run as a user reaches the checkout through the groups of its owner.
       - run: sudo --preserve-groups env "PATH=$PATH" "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" .ci/run
 
   unprivileged:
-    name: Without root, Python ${{ matrix.python }}
+    name: Without root
     runs-on: ubuntu-24.04
     timeout-minutes: 15
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version: "3.15"
       - run: make test
 
   make:
@@ -55,7 +50,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [audit, clients, console, deploy, docs, mutants, scale, soak, test-lowest]
+        target: [audit, clients, console, deploy, docs, mutants, scale, soak]
         include:
           # Each week tries another seed.
           - { target: soak, arguments: "SEEDS=${{ github.run_number }}" }
@@ -65,8 +60,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          # The lowest versions of the dependencies have no wheels for newer interpreters.
-          python-version: "3.11"
+          python-version: "3.15"
       - if: matrix.target == 'clients'
         uses: mamba-org/setup-micromamba@v2
       - if: matrix.target == 'deploy'

@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from itertools import islice
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from gossipcache.auth.credentials import Credentials
 from gossipcache.auth.invites import (
@@ -82,7 +82,6 @@ MIN_SECRET_LENGTH = 32
 _MAX_REPORTED_FAILURES = 3
 ENROLLMENT_ALPN = "gossipcache-join/1"
 _MAX_RESPONSE_BYTES = MAX_POLICY_BYTES + MAX_ENROLLMENT_MESSAGE_BYTES
-M = TypeVar("M", bound=Message)
 
 
 class _OtherSigningKey(ProtocolError):
@@ -202,7 +201,7 @@ def join_with_secret(home: Home, secret_path: Path, seeds: Iterable[Address]) ->
     )
     try:
         join_before_start(home, invite)
-    except (NodeUnreachable, TimedOut):
+    except NodeUnreachable, TimedOut:
         write_credentials(home, own._replace(code=_fingerprint_invite(invite), is_volunteer=True))
 
 
@@ -363,7 +362,9 @@ def _connect_tls(address: Address, root: str | None) -> Iterator[ssl.SSLSocket]:
             yield stream
 
 
-def _send_enrollment_request(stream: ssl.SSLSocket, request: Message, response_type: type[M]) -> M:
+def _send_enrollment_request[M: Message](
+    stream: ssl.SSLSocket, request: Message, response_type: type[M]
+) -> M:
     data, deadline = encode(request), time.monotonic() + REQUEST_TIMEOUT_S
     stream.sendall(len(data).to_bytes(LENGTH_PREFIX_BYTES) + data)
     size = int.from_bytes(_receive_exactly(stream, LENGTH_PREFIX_BYTES, deadline))

@@ -30,7 +30,7 @@ def fetch_running_settings(home: Home) -> dict[str, Any]:
         return {}
     try:
         limits = ControlClient(Home(home.path)).send(LimitsRequest(), timeout_s=5.0)
-    except (NodeUnreachable, TimedOut):
+    except NodeUnreachable, TimedOut:
         return running.settings
     return running.settings | {
         key: getattr(limits, name) for key, name in RUNTIME_ADJUSTABLE_SETTINGS.items()

@@ -77,7 +77,7 @@ def decode_credentials(data: bytes, path: str) -> Credentials:
         for name in _HEX_FIELDS:
             fields[name] = bytes.fromhex(fields[name])
         return Credentials(**fields | {"roles": tuple(fields["roles"])})
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except ValueError, KeyError, TypeError, AttributeError:
         raise UsageError(
             f"{path} is corrupt",
             "delete it, then run 'gossipcache join TOKEN' with a new invite token",

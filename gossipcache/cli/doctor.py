@@ -15,7 +15,6 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
-from typing import TypeVarTuple
 
 import click
 
@@ -54,8 +53,6 @@ from gossipcache.requests import (
     StatusRequest,
     TaskQuery,
 )
-
-Args = TypeVarTuple("Args")
 
 MIN_FREE_DISK_BYTES = 2**30
 CHECK_TIMEOUT_S = 3.0
@@ -166,7 +163,7 @@ def _run_offline_checks(home: Home) -> Iterator[DoctorFinding]:
         yield _run_check(f"seed {seed}", _check_tcp_connection, seed)
 
 
-def _run_check(name: str, check: Callable[[*Args], str], *args: *Args) -> DoctorFinding:
+def _run_check[*Args](name: str, check: Callable[[*Args], str], *args: *Args) -> DoctorFinding:
     try:
         return DoctorFinding(name, True, check(*args))
     except (GossipcacheError, OSError) as error:

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from itertools import filterfalse
 from pathlib import PurePath
 from stat import S_ISVTX
-from typing import TYPE_CHECKING, Literal, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from gossipcache.errors import Conflict, UsageError
 from gossipcache.files.dir_handles import DirHandleCache, EntryKind, PathParts
@@ -29,8 +29,6 @@ if TYPE_CHECKING:
 
 _FAT_TICK_NS = 2 * 10**9
 _MAX_NAMES_IN_ERROR = 20
-
-R = TypeVar("R")
 
 
 class MetadataUpdate(NamedTuple):
@@ -260,7 +258,7 @@ class OutputComparison:
             return self.disk.open(self.locate_existing(parts), "read")
         return self.dirs.open_file(parts, "read")
 
-    def read_existing(self, parts: PathParts, read: Callable[[DiskFile], R]) -> R | None:
+    def read_existing[R](self, parts: PathParts, read: Callable[[DiskFile], R]) -> R | None:
         """Apply `read` to a reusable file. Return None if it has changed or cannot be read."""
         try:
             with closing(self.open_existing(parts)) as file:

@@ -136,7 +136,7 @@ class PathLister:
 
     async def iter_entries(
         self, prefix: str, *, after: str = "", delimiter: str = "", directory_digest: str = ""
-    ) -> AsyncGenerator[PathInfo, None]:
+    ) -> AsyncGenerator[PathInfo]:
         """Yield the paths that start with `prefix` and sort after `after`, in order.
 
         Paths that contain `delimiter` after the prefix are grouped into one directory.

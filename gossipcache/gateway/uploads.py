@@ -63,7 +63,7 @@ class Upload:
                     self.size += len(chunk)
                     # Wait until the import has consumed the chunk, because its buffer is reused.
                     await self._sender.send(b"")
-            except (trio.BrokenResourceError, trio.ClosedResourceError):
+            except trio.BrokenResourceError, trio.ClosedResourceError:
                 if self._result.done.is_set():
                     await self._result.wait()  # Raises the reason why the import has stopped.
                 raise
@@ -75,7 +75,7 @@ class Upload:
             self.scope.deadline = math.inf
         return await self._result.wait()
 
-    async def _iter_chunks(self) -> AsyncGenerator[Buffer, None]:
+    async def _iter_chunks(self) -> AsyncGenerator[Buffer]:
         async for chunk in self._receiver:
             if chunk:
                 yield chunk

@@ -65,7 +65,7 @@ class ProcessIdentity(NamedTuple):
         """Return the effective uid of this local process, or None if it has exited."""
         try:
             return os.stat(f"/proc/{self.pid}").st_uid
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             return None
 
 

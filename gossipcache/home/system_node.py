@@ -67,7 +67,7 @@ def _explain_how_to_get_access() -> str:
 
     try:
         group, user = grp.getgrgid(os.lstat(SYSTEM_SOCKET).st_gid), pwd.getpwuid(os.geteuid())
-    except (OSError, KeyError):  # The user or the group has no name.
+    except OSError, KeyError:  # The user or the group has no name.
         return "ask an administrator for access"
     if group.gr_gid in os.getgrouplist(user.pw_name, user.pw_gid):
         return f"log in again to activate your membership of the group {group.gr_name}"

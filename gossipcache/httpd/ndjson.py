@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import msgspec
 import trio
@@ -14,8 +13,6 @@ from gossipcache.model.results import BatchItemResult, Progress, ProgressCallbac
 
 NDJSON_HEADER = ("content-type", "application/x-ndjson")
 PROGRESS_INTERVAL_S = 0.1
-
-R = TypeVar("R")
 
 
 class ProgressWriter:
@@ -32,7 +29,7 @@ class ProgressWriter:
         self._latest = progress
         self._wakeup.set()
 
-    async def run(self, operation: Callable[[ProgressCallback], Awaitable[R]]) -> R:
+    async def run[R](self, operation: Callable[[ProgressCallback], Awaitable[R]]) -> R:
         """Run `operation`, writing progress lines while it runs, and return its result."""
         failure: Exception | None = None
         async with trio.open_nursery() as nursery:
@@ -55,7 +52,7 @@ class ProgressWriter:
             if progress is not None:
                 try:
                     await self._write(encode_line({"progress": progress}))
-                except (trio.BrokenResourceError, trio.ClosedResourceError):
+                except trio.BrokenResourceError, trio.ClosedResourceError:
                     return
             if self._finished.is_set():
                 return

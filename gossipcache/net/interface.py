@@ -20,7 +20,6 @@ from gossipcache.system.filesystem import DiskFile
 
 Side = Literal["dialler", "acceptor"]
 M = TypeVar("M", bound=Message)
-R = TypeVar("R", bound=Message)
 
 
 @dataclass(frozen=True, slots=True)
@@ -199,13 +198,15 @@ class RpcTransport(Protocol):
     @property
     def round_trips(self) -> RoundTrips: ...
 
-    def register_handler(self, message_type: type[M], handler: MessageHandler[M]) -> None:
+    def register_handler[M: Message](
+        self, message_type: type[M], handler: MessageHandler[M]
+    ) -> None:
         """Set the handler for `message_type`. Call once per type, before the node starts."""
 
     def register_channel_handler(self, handler: ChannelHandler) -> None:
         """Set the handler for inbound piece channels. It runs for the lifetime of a channel."""
 
-    async def request(
+    async def request[R: Message](
         self, node: NodeId, message: Message, response_type: type[R], timeout_s: float
     ) -> R:
         """Send a request to `node` and return the response.
@@ -214,7 +215,7 @@ class RpcTransport(Protocol):
         Raises `TimedOut`, `NodeUnreachable`, or the error that the remote handler raised.
         """
 
-    async def request_address(
+    async def request_address[R: Message](
         self, address: Address, message: Message, response_type: type[R], timeout_s: float
     ) -> tuple[Peer, R]:
         """Send a request to `address`, such as a seed whose node ID is not known yet."""

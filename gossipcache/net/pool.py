@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import trio
 
@@ -74,10 +74,6 @@ from gossipcache.system.env import BoundPort, ByteStream, Env
 from gossipcache.system.metrics import Metrics
 from gossipcache.system.own_user_network import OtherUserListens
 from gossipcache.system.rate_limit import PerSourceRateLimiter
-
-M = TypeVar("M", bound=Message)
-R = TypeVar("R", bound=Message)
-T = TypeVar("T")
 
 MAX_INBOUND_CONNECTIONS_PER_NODE = 8
 """Limit on the RPC connections that we accept from one node."""
@@ -209,7 +205,9 @@ class ConnectionManager:
         self.register_handler(ReverseDialNotification, self._on_reverse_dial_notification)
         self.register_handler(ReverseUploadNotification, self._on_reverse_channel_request)
 
-    def register_handler(self, message_type: type[M], handler: MessageHandler[M]) -> None:
+    def register_handler[M: Message](
+        self, message_type: type[M], handler: MessageHandler[M]
+    ) -> None:
         self._handlers.add(message_type, handler)
 
     def register_channel_handler(self, handler: ChannelHandler) -> None:
@@ -230,7 +228,7 @@ class ConnectionManager:
             else:
                 await self._accept_loop(port, nursery)
 
-    async def request(
+    async def request[R: Message](
         self, node: NodeId, message: Message, response_type: type[R], timeout_s: float
     ) -> R:
         connect = partial(self._connect_to_node, node)
@@ -243,7 +241,7 @@ class ConnectionManager:
             return response
         raise TimedOut(f"request to {node.hex()} timed out after {timeout_s:g} s")
 
-    async def request_address(
+    async def request_address[R: Message](
         self, address: Address, message: Message, response_type: type[R], timeout_s: float
     ) -> tuple[Peer, R]:
         with trio.move_on_after(timeout_s):
@@ -252,7 +250,7 @@ class ConnectionManager:
             )
         raise TimedOut(f"request to {address} timed out after {timeout_s:g} s")
 
-    async def _request_with_retry(
+    async def _request_with_retry[R: Message](
         self,
         get_connection: Callable[[], Awaitable[RpcConnection]],
         message: Message,
@@ -439,7 +437,7 @@ class ConnectionManager:
             del self._pending_dials[expected_node, addresses]
             dial.done.set()
 
-    async def _race_dials(
+    async def _race_dials[T](
         self,
         node: NodeId,
         addresses: Sequence[Address],
@@ -834,11 +832,13 @@ class LoopbackTransport:
         self.find_interface_name = transport.find_interface_name
         self.open_channel = transport.open_channel
 
-    def register_handler(self, message_type: type[M], handler: MessageHandler[M]) -> None:
+    def register_handler[M: Message](
+        self, message_type: type[M], handler: MessageHandler[M]
+    ) -> None:
         self._handlers[message_type] = handler
         self._transport.register_handler(message_type, handler)
 
-    async def request(
+    async def request[R: Message](
         self, node: NodeId, message: Message, response_type: type[R], timeout_s: float
     ) -> R:
         if node != self._local_peer.node_id:

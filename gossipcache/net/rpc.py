@@ -9,7 +9,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 from cachetools import FIFOCache
@@ -47,8 +47,6 @@ from gossipcache.system.bug_report import convert_exception
 from gossipcache.system.concurrency import Future
 from gossipcache.system.metrics import Metrics
 from gossipcache.system.rate_limit import PerSourceRateLimiter
-
-R = TypeVar("R", bound=Message)
 
 IDLE_TIMEOUT_S = 60.0
 """The dialling side closes a connection after this long without traffic."""
@@ -90,7 +88,7 @@ class HandlerRegistry:
         self._types_by_tag: dict[object, type[Message]] = {}
         self.handlers: dict[type[Message], MessageHandler[Any]] = {}
 
-    def add(self, message_type: type[R], handler: MessageHandler[R]) -> None:
+    def add[R: Message](self, message_type: type[R], handler: MessageHandler[R]) -> None:
         """Register `handler`, raising `ValueError` if the message type already has one."""
         tag = message_type.__struct_config__.tag
         if tag in self._types_by_tag:
@@ -191,7 +189,7 @@ class RpcConnection:
             self._failure = self._failure or error
         self._nursery.cancel_scope.cancel()
 
-    async def request(
+    async def request[R: Message](
         self, message: Message, response_type: type[R], *, is_timed: bool = False
     ) -> R:
         """Send a request and return the response. With `is_timed`, measure the round trip.
@@ -268,7 +266,7 @@ class RpcConnection:
         while size < WRITE_BATCH_BYTES:
             try:
                 batch.append(self._outgoing.receive_nowait())
-            except (trio.WouldBlock, trio.EndOfChannel):
+            except trio.WouldBlock, trio.EndOfChannel:
                 break
             size += len(batch[-1])
         return batch
@@ -344,7 +342,7 @@ class RpcConnection:
         self._is_writer_idle = False
         try:
             self._outbox.send_nowait(data)
-        except (trio.WouldBlock, trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.WouldBlock, trio.BrokenResourceError, trio.ClosedResourceError:
             self._count_dropped("send_queue_full")
 
     async def _serve_request(self, call_id: int, message: Message) -> None:

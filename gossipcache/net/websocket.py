@@ -199,7 +199,7 @@ class WebSocketStream(trio.abc.Stream):
         if not (self._send_lock.is_locked or self.is_closing):
             try:
                 del self._send_buffer[: self._stream.send_nowait(self._send_buffer)]
-            except (trio.BrokenResourceError, trio.ClosedResourceError):
+            except trio.BrokenResourceError, trio.ClosedResourceError:
                 return False
         return not self._send_buffer
 
@@ -222,7 +222,7 @@ class WebSocketStream(trio.abc.Stream):
         except FrameError as error:
             await self._close_with_error(error)
             raise trio.BrokenResourceError(str(error)) from error
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             self.ended.set()
             raise
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import trio
 
@@ -19,12 +19,9 @@ from gossipcache.system.concurrency import BackgroundTasks, Future
 MAX_BATCH_DELAY_S = 0.1
 """How long a batch waits for its predecessor, which may be stuck on an unresponsive node."""
 
-T = TypeVar("T")
-R = TypeVar("R")
-
 
 @dataclass
-class _Batch(Generic[T, R]):
+class _Batch[T, R]:
     process: Callable[[list[T]], Awaitable[Sequence[R]]]
     items: list[T] = field(default_factory=list)
     has_started: bool = False
@@ -42,7 +39,7 @@ class Batcher:
         """Serializes the work of batches in threads, where they would contend for the GIL."""
         self._latest: dict[Hashable, _Batch[Any, Any]] = {}
 
-    async def submit(
+    async def submit[T, R](
         self, key: Hashable, process: Callable[[list[T]], Awaitable[Sequence[R]]], item: T
     ) -> R:
         """Add `item` to the next batch for `key`, and return its result.
@@ -59,7 +56,7 @@ class Batcher:
         batch.items.append(item)
         return (await batch.results.wait())[position]
 
-    async def _run_batch(
+    async def _run_batch[T, R](
         self, key: Hashable, batch: _Batch[T, R], previous: _Batch[T, R] | None
     ) -> None:
         async def process() -> Sequence[R]:

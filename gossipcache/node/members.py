@@ -6,7 +6,6 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
 import trio
 
@@ -26,8 +25,6 @@ from gossipcache.requests import TaskQuery
 from gossipcache.system.concurrency import for_each_concurrent, run_with_background
 from gossipcache.system.env import Env
 from gossipcache.transfer.download.progress import DownloadTraffic
-
-M = TypeVar("M", bound=Message)
 
 REJOIN_PERIOD_S = 120.0
 """For this long after a start, members that we have not heard from may simply be booting too."""
@@ -177,7 +174,7 @@ class Members:
             for node, count in download.bytes_by_source.items()
         )
 
-    async def request_while_alive(
+    async def request_while_alive[M: Message](
         self, node: NodeId, request: Message, response_type: type[M]
     ) -> M:
         """Send a request for bulk work, and wait for as long as `node` can work, within a limit.
@@ -198,7 +195,7 @@ class Members:
             "its disk is hung" if self.membership.is_alive(node) else "it went offline"
         )
 
-    async def request_all(
+    async def request_all[M: Message](
         self, nodes: Iterable[NodeId], request: Message, response_type: type[M], timeout_s: float
     ) -> dict[NodeId, M]:
         """Send `request` to all `nodes` concurrently, omitting failures from the result."""

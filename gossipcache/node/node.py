@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 import trio
 from msgspec.structs import replace
@@ -63,11 +63,8 @@ REQUEST_PATIENCE_S = 0.5
 MAX_REQUEST_PATIENCE_S = 4.0
 """The same while a scheduler is slow. More requests would then only add to its backlog."""
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
-
-def _delegate(
+def _delegate[**P, R](
     get_method: Callable[[NodeServices], Callable[P, R]],
 ) -> Callable[Concatenate[Node, P], R]:
     """Turn a method of a service into one of the node. The services exist only while it runs."""
@@ -78,7 +75,7 @@ def _delegate(
     return method
 
 
-def _delegate_timed(
+def _delegate_timed[**P, R](
     label: str, get_method: Callable[[NodeServices], Callable[P, Awaitable[R]]]
 ) -> Callable[Concatenate[Node, P], Coroutine[Any, Any, R]]:
     """Like `_delegate`, but also record the duration and result of each call under `label`."""

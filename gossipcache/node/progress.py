@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 import trio
 
@@ -27,7 +26,6 @@ MAX_REPORT_INTERVAL_S = 5.0
 INTERVAL_PER_LATENESS = 50
 MIN_REPORTED_STALL_S = 2.0
 """Shorter stalls are not shown to the user."""
-R = TypeVar("R")
 
 
 class ProgressTracker:
@@ -82,7 +80,7 @@ class ProgressTracker:
         return Progress(self.phase, done_bytes, self.total_bytes, dict(self.sources), waits_for)
 
 
-async def run_with_progress(
+async def run_with_progress[R](
     report: ProgressCallback | None, work: Callable[[ProgressTracker], Awaitable[R]]
 ) -> R:
     """Run `work`, and pass its progress to `report` periodically.
@@ -117,7 +115,7 @@ def _choose_interval_s(progress: Progress, previous: Progress | None, late_s: fl
     return min(max(interval_s, INTERVAL_PER_LATENESS * late_s), MAX_REPORT_INTERVAL_S)
 
 
-async def run_cancellable_in_thread(
+async def run_cancellable_in_thread[R](
     env: Env, work: Callable[[Callable[[int], None]], R], tracker: ProgressTracker | None = None
 ) -> R:
     """Run `work(progress)` in a worker thread, with cooperative cancellation.

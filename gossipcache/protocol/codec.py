@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import cache
 from types import UnionType
-from typing import Annotated, Any, NoReturn, TypeVar, get_args
+from typing import Annotated, Any, NoReturn, get_args
 
 import cbor2
 import msgspec
@@ -33,8 +33,6 @@ MAX_RESPONSE_ROWS_BYTES = 56 * 1024
 Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 PositiveCount = Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)]
 NodeIdBytes = Annotated[NodeId, msgspec.Meta(min_length=NODE_ID_BYTES, max_length=NODE_ID_BYTES)]
-
-T = TypeVar("T")
 
 
 class Message(msgspec.Struct, frozen=True, tag_field="t"):
@@ -68,7 +66,7 @@ def encode_builtins(value: object) -> bytes:
     return cbor2.dumps(value, canonical=True)
 
 
-def take_response_page(rows: Iterable[T], size_of: Callable[[T], int]) -> tuple[T, ...]:
+def take_response_page[T](rows: Iterable[T], size_of: Callable[[T], int]) -> tuple[T, ...]:
     """Return the leading rows that fit in one response, always including the first.
 
     `size_of` returns an upper bound on the encoded size of a row.
@@ -99,7 +97,7 @@ def encode_unchecked(message: msgspec.Struct) -> bytes:
     return encode_builtins(_to_builtins(message))
 
 
-def decode(data: bytes, kind: type[T], limit_bytes: int = MAX_MESSAGE_BYTES) -> T:
+def decode[T](data: bytes, kind: type[T], limit_bytes: int = MAX_MESSAGE_BYTES) -> T:
     """Decode canonical CBOR as `kind`, which is a struct type or a union of message types.
 
     Raises `ProtocolError` if `data` is too large, malformed, not canonical or violates the schema.
@@ -119,14 +117,14 @@ def encode_unsorted(message: msgspec.Struct) -> bytes:
     return cbor2.dumps(_to_builtins(message))
 
 
-def decode_noncanonical(data: bytes, kind: type[T]) -> T:
+def decode_noncanonical[T](data: bytes, kind: type[T]) -> T:
     """Decode a message like `decode`, but without requiring the canonical form."""
     plain = _load_cbor(data, MAX_MESSAGE_BYTES)
     message: T = convert(plain, _select_union_member(kind, plain))
     return message
 
 
-def convert(plain: object, kind: type[T]) -> T:
+def convert[T](plain: object, kind: type[T]) -> T:
     """Convert built-in values to `kind`, raising `ProtocolError` with the first invalid field."""
     try:
         # Without `builtin_types`, msgspec would accept base64 strings for bytes fields.

@@ -12,7 +12,6 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
-from typing import TypeVar
 
 from gossipcache.model.ids import NodeId
 from gossipcache.protocol.bitmap import stripes_to_bitmap
@@ -52,8 +51,6 @@ CROSS_ZONE_PARTIAL_WEIGHT = 0.5
 
 A complete parent is preferable because it gives the child pieces that no other node serves.
 """
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -339,7 +336,7 @@ class ParentAssigner:
             return []
         return self._sample(list(swarm.uploaders.values()))
 
-    def _sample(self, population: list[T], required: Iterable[T] = ()) -> list[T]:
+    def _sample[T](self, population: list[T], required: Iterable[T] = ()) -> list[T]:
         """Return `required` plus a random sample, or all of `population` if it is small.
 
         The result may contain duplicates.

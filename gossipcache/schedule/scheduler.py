@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import islice
 from math import inf
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 from gossipcache.errors import Busy, ProtocolError
 from gossipcache.model.backoff import Backoff
@@ -57,7 +57,6 @@ STALLED_PARENT_BAN_S = 3600.0
 SURPLUS_COPIES_LISTED = 8
 """How many copies a replica lists beyond the number that the record requires."""
 
-M = TypeVar("M", AssignParents, SessionResponse)
 
 MAX_SESSIONS_PER_PEER = 1024
 SESSION_OVERHEAD_PIECES = 2**15
@@ -512,7 +511,9 @@ class Scheduler:
         return result.changed
 
 
-def _build_assignment(message_type: Callable[..., M], child: ChildSession, **fields: Any) -> M:
+def _build_assignment[M: (AssignParents, SessionResponse)](
+    message_type: Callable[..., M], child: ChildSession, **fields: Any
+) -> M:
     """Build a message of `message_type` that carries the child's current assignment."""
     cross_zone = child.cross_zone
     return message_type(

@@ -15,7 +15,6 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from importlib.util import find_spec
-from typing import TypeVar
 
 from gossipcache.errors import Interrupted, ProtocolError
 from gossipcache.home.host import identify_process
@@ -39,8 +38,6 @@ from gossipcache.ssh.messages.common import (
 from gossipcache.ssh.messages.send import MAX_COMPARE_BYTES
 from gossipcache.ssh.striping import Merger, Splitter, start_daemon_thread
 from gossipcache.system.build import is_copy, locate_copies
-
-M = TypeVar("M", bound=Message)
 
 EXIT_TIMEOUT_S = 3.0
 """How long the process may take to save its progress once the sender is gone."""
@@ -130,7 +127,7 @@ class SenderChannel:
         finally:
             signal.signal(signal.SIGHUP, handler)
 
-    def receive(self, *kinds: type[M]) -> M:
+    def receive[M: Message](self, *kinds: type[M]) -> M:
         """Return the next message. A sender that is gone counts as having sent `Finish`.
 
         Raises `Interrupted` for a `Finish` that is not among `kinds`.

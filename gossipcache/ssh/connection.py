@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, closing, suppress
 from functools import partial
-from typing import IO, TypeVar
+from typing import IO
 
 import trio
 
@@ -52,8 +52,6 @@ from gossipcache.ssh.striping import Merger, Splitter
 from gossipcache.system.chunks import ByteProgressCallback, ignore_progress
 from gossipcache.system.concurrency import unwrap_single_error
 from gossipcache.system.filesystem import Buffer
-
-M = TypeVar("M", bound=Message)
 
 _log = logging.getLogger(__name__)
 
@@ -300,7 +298,7 @@ class HostConnection:
         own_lines = [line for line in lines if not re.match(r"srun: error: .* task \d+: ", line)]
         return self._process.returncode, [line.strip() for line in own_lines or lines]
 
-    async def receive(self, kind: type[M]) -> M:
+    async def receive[M: Message](self, kind: type[M]) -> M:
         """Return the next message, which must be of this `kind`. See `receive_any` for errors."""
         message = await self.receive_any()
         if not isinstance(message, kind):

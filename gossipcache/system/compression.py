@@ -67,7 +67,9 @@ def _take_sample(data: memoryview) -> bytes:
 
 
 def _compress(data: bytes | bytearray | memoryview, plane_count: int) -> bytes:
-    from gossipcache.system.zstandard import compress_planes, zstd
+    from compression import zstd
+
+    from gossipcache.system.zstandard import compress_planes
 
     if plane_count == 1:
         frame = zstd.compress(data, level=1)

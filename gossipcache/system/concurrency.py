@@ -14,7 +14,7 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import trio
 
@@ -34,9 +34,6 @@ if TYPE_CHECKING:  # Clients use this module too, and must not load `prometheus_
 
 RESTART_BACKOFF = Backoff(first_s=1.0, longest_s=60.0)
 _log = logging.getLogger(__name__)
-R = TypeVar("R")
-T = TypeVar("T")
-K = TypeVar("K")
 
 
 async def supervise(
@@ -101,7 +98,7 @@ def log_failure(metrics: Metrics, description: str, error: BaseException) -> Non
         _log.error("unexpected error in %s", description, exc_info=error)
 
 
-async def for_each_concurrent(
+async def for_each_concurrent[T](
     items: Iterable[T], run: Callable[[T], Awaitable[None]], *, limit: int | None = None
 ) -> None:
     """Call `run` on all items at once, or with at most `limit` calls in progress at a time."""
@@ -117,7 +114,7 @@ async def for_each_concurrent(
             nursery.start_soon(worker, item)
 
 
-async def map_concurrent(
+async def map_concurrent[T, R](
     items: Sequence[T], run: Callable[[T], Awaitable[R]], *, limit: int | None = None
 ) -> list[R]:
     """Call `run` on every item like `for_each_concurrent`, and return the results in order.
@@ -141,14 +138,14 @@ async def map_concurrent(
     return [results[index] for index in range(len(items))]
 
 
-async def try_each(
+async def try_each[T, R](
     items: Sequence[T], run: Callable[[T], Awaitable[R]], *, limit: int
 ) -> list[R | GossipcacheError]:
     """Like `map_concurrent`, but return each `GossipcacheError` in place of its result."""
     return await map_concurrent(items, lambda item: result_or_error(lambda: run(item)), limit=limit)
 
 
-async def result_or_error(work: Callable[[], Awaitable[T]]) -> T | GossipcacheError:
+async def result_or_error[T](work: Callable[[], Awaitable[T]]) -> T | GossipcacheError:
     """Run `work` and return its result. Return a `GossipcacheError` instead of raising it.
 
     An `OSError` is converted to a `GossipcacheError` and returned too.
@@ -169,7 +166,7 @@ def shorten_deadline(scope: trio.CancelScope, wait_s: float) -> None:
     scope.deadline = min(scope.deadline, trio.current_time() + wait_s)
 
 
-async def run_with_background(
+async def run_with_background[R](
     background: Callable[[], Awaitable[object]], work: Callable[[], Awaitable[R]]
 ) -> R:
     """Run `work` concurrently with `background`, which is cancelled when `work` finishes.
@@ -255,7 +252,7 @@ class BackgroundTasks:
         self.nursery.start_soon(run_and_log_errors, self._metrics, description, work, *args)
 
 
-class Future(Generic[T]):
+class Future[T]:
     """The outcome of work that one task runs and others wait for.
 
     The waiters get the error `interrupted` if the work is cancelled.
@@ -292,7 +289,7 @@ class Future(Generic[T]):
 
 
 @asynccontextmanager
-async def run_alongside(work: Callable[[], Awaitable[T]]) -> AsyncIterator[Future[T]]:
+async def run_alongside[T](work: Callable[[], Awaitable[T]]) -> AsyncIterator[Future[T]]:
     """Run `work` until the end of the block at most, and yield its future.
 
     The first exception of either cancels the other, and is raised without an exception group.
@@ -318,7 +315,7 @@ async def run_alongside(work: Callable[[], Awaitable[T]]) -> AsyncIterator[Futur
         raise failures[0]
 
 
-class SharedJobs(Generic[K, T]):
+class SharedJobs[K, T]:
     """Background jobs that concurrent requests share by key."""
 
     def __init__(self, background: BackgroundTasks, description: str) -> None:
@@ -393,7 +390,7 @@ class ThreadStartError(RuntimeError):
 
 # A KeyboardInterrupt before the wait would let the thread reschedule a task that is not waiting.
 @trio.lowlevel.enable_ki_protection
-async def run_in_thread(work: Callable[[], R], interrupt: Callable[[], None] | None = None) -> R:
+async def run_in_thread[R](work: Callable[[], R], interrupt: Callable[[], None] | None = None) -> R:
     """Run `work` in a thread, deferring cancellation until it finishes.
 
     This is `trio.to_thread.run_sync` without the capacity limiter, thread naming and context

@@ -15,15 +15,12 @@ import random
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import trio
 
 from gossipcache.model.ids import Address
 from gossipcache.system.filesystem import Disk, DiskFile
-
-R = TypeVar("R")
-
 
 MAX_CONNECTIONS = 2**15
 
@@ -178,7 +175,7 @@ SerialWorkerFactory = Callable[[], AbstractContextManager[SerialWorker]]
 class WorkerPool(Protocol):
     """An executor for blocking I/O and hashing: threads in production, inline in the simulator."""
 
-    async def run(self, work: Callable[[], R]) -> R:
+    async def run[R](self, work: Callable[[], R]) -> R:
         """Run `work` off the event loop, deferring cancellation until it finishes."""
 
     def serial_worker(self) -> AbstractContextManager[SerialWorker]:

@@ -1,7 +1,7 @@
 """Ask what is at a path, without taking an error for an answer.
 
-The functions of `os.path` take every `OSError` for a missing file, and since Python 3.14 so do
-those of `pathlib`. These raise it, unless it says that the path leads nowhere.
+The functions of `os.path` take every `OSError` for a missing file, and so do those of `pathlib`.
+These raise it, unless it says that the path leads nowhere.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path, PurePath
 
 from gossipcache.errors import ABSENT_ERRNOS
@@ -42,21 +42,6 @@ def is_dir(path: PurePath | str | bytes) -> bool:
     return status is not None and stat.S_ISDIR(status.st_mode)
 
 
-def walk_readable(path: Path) -> Iterator[Path]:
-    """Yield `path` and all below it, without entering a symlink there, or what is unreadable.
-
-    `os.walk` and `Path.rglob` recurse in Python 3.11, so a deep tree would overflow the stack.
-    """
-    yield path
-    pending = [path]
-    while pending:
-        entries: list[os.DirEntry[str]] = []
-        with suppress(OSError), os.scandir(pending.pop()) as listing:
-            entries += listing
-        yield from map(Path, entries)
-        pending += [Path(entry) for entry in entries if entry.is_dir(follow_symlinks=False)]
-
-
 def resolve_symlinks(path: PurePath) -> Path:
     """Return the real path of a file, which need not exist."""
     return Path(os.path.realpath(path, strict=is_present(path)))
@@ -66,7 +51,7 @@ def read_if_present(path: Path) -> bytes:
     """Return the content of a file, which is empty if the file is missing."""
     try:
         return path.read_bytes()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return b""
     except OSError as error:
         error.filename = str(path)  # A failed read(2) has none.

@@ -11,7 +11,6 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
-from typing import TypeVar
 
 import trio
 
@@ -20,8 +19,6 @@ from gossipcache.system.concurrency import ThreadStartError, run_in_thread
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.env import MAX_CONNECTIONS, Env, SerialWorker
 from gossipcache.system.sockets import TrioNetwork
-
-R = TypeVar("R")
 
 MIN_WORKER_THREADS = 4
 THREAD_RETRY_INTERVAL_S = 0.5
@@ -50,7 +47,7 @@ class ThreadWorkerPool:
         self._spare_lock = trio.Lock()
         self._next_warning_at = 0.0
 
-    async def run(self, work: Callable[[], R]) -> R:
+    async def run[R](self, work: Callable[[], R]) -> R:
         await trio.lowlevel.checkpoint_if_cancelled()
         try:
             self._limiter.acquire_nowait()  # acquire() would always yield to the event loop.
@@ -73,7 +70,7 @@ class ThreadWorkerPool:
             self._next_warning_at = time.monotonic() + LIMIT_WARNING_INTERVAL_S
             _log.warning("working slowly: 'ulimit -u' or a limit on pids allows no more threads")
 
-    async def _run_in_spare_thread(self, work: Callable[[], R]) -> R:
+    async def _run_in_spare_thread[R](self, work: Callable[[], R]) -> R:
         done, token = trio.Event(), trio.lowlevel.current_trio_token()
         job = self._spare.submit(work)
         job.add_done_callback(lambda _: token.run_sync_soon(done.set))

@@ -6,13 +6,10 @@ import signal
 import threading
 import time
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import trio
 
 from gossipcache.system.concurrency import run_with_background, unwrap_single_error
-
-R = TypeVar("R")
 
 _MAX_SLEEP_S = 1.0
 _MAX_CLOCK_STEP_S = 2.0
@@ -33,7 +30,7 @@ class _AwakeClock(trio.abc.Clock):
         return min(deadline - self.current_time(), _MAX_SLEEP_S)
 
 
-def run_interruptibly(work: Callable[[], Awaitable[R]]) -> R:
+def run_interruptibly[R](work: Callable[[], Awaitable[R]]) -> R:
     """Call `trio.run`, and raise a single error without its exception group.
 
     The time during which the process is suspended, as by Ctrl-Z, counts towards no timeout.
@@ -47,7 +44,7 @@ def run_interruptibly(work: Callable[[], Awaitable[R]]) -> R:
         raise unwrap_single_error(group) from None
 
 
-async def _run_until_signal(work: Callable[[], Awaitable[R]]) -> R:
+async def _run_until_signal[R](work: Callable[[], Awaitable[R]]) -> R:
     """Run `work`, and raise `KeyboardInterrupt` for the signals that the CLI treats like Ctrl-C.
 
     Trio protects its own loop only from SIGINT. Another handler that raises would abandon the loop.

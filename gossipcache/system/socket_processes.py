@@ -82,12 +82,12 @@ def _iter_fds(pid: int) -> Iterator[tuple[int, str]]:
     """Yield `pid` with the target of each of its descriptors."""
     try:
         names = os.listdir(f"/proc/{pid}/fd")
-    except (FileNotFoundError, ProcessLookupError, PermissionError):
+    except FileNotFoundError, ProcessLookupError, PermissionError:
         return
     for name in names:
         try:
             target = os.readlink(f"/proc/{pid}/fd/{name}")
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             continue
         except PermissionError:
             return

@@ -8,12 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from threading import Thread
-from typing import Generic, TypeVar
-
-R = TypeVar("R")
 
 
-class ThreadCall(Generic[R]):
+class ThreadCall[R]:
     """A call that starts at once in a new thread. Use `closing` to wait for it on every path.
 
     The thread only saves time. If none can start, the constructor makes the call itself.

@@ -67,7 +67,7 @@ def _read_process_groups(process: Path, uid: int) -> list[int]:
         if process.stat().st_uid != uid:
             return []
         lines = (process / "status").read_bytes().split(b"\n")
-    except (FileNotFoundError, ProcessLookupError, PermissionError):  # It has exited, or is hidden.
+    except FileNotFoundError, ProcessLookupError, PermissionError:  # It has exited, or is hidden.
         return []
     fields = {name: value.split() for name, _, value in (line.partition(b":") for line in lines)}
     # A set-user-ID or set-group-ID program has rights that its user lacks.

@@ -2,15 +2,8 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterable
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
-
-__all__ = ["compress_planes", "decompress_frame", "zstd"]
+from compression import zstd
 
 _MAX_WINDOW_LOG = 23
 _ENTROPY_CODING: dict[int, int] = {

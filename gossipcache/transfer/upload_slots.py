@@ -17,12 +17,8 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Hashable
 from math import inf
-from typing import Generic, TypeVar
 
 from gossipcache.model.ids import NodeId
-
-T = TypeVar("T", bound=Hashable)
-
 
 TARGET_CONCURRENT_UPLOADS = 4
 """Enough active uploads to saturate the link, but few enough that each one is fast."""
@@ -37,7 +33,7 @@ DURATION_EWMA_WEIGHT = 0.2
 """The weight of the newest sample in the moving average of upload durations."""
 
 
-class UploadSlots(Generic[T]):
+class UploadSlots[T: Hashable]:
     """A fair queue for `capacity` upload slots. A value of type `T` identifies an upload.
 
     While uploads are limited by the CPU, up to `sender_threads` of them are active.

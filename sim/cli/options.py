@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -14,8 +14,6 @@ from gossipcache.errors import UsageError
 from sim.runner.discovery import find_scenario, load_scenarios
 from sim.runner.recording import DEFAULT_FAILURES_DIR
 from sim.runner.swarm import RunSpec
-
-Command = TypeVar("Command", bound=Callable[..., Any])
 
 MAX_NODES = 10_000
 
@@ -42,7 +40,7 @@ failures_option = click.option(
 )
 
 
-def seeds_option(default: str) -> Callable[[Command], Command]:
+def seeds_option[Command: Callable[..., Any]](default: str) -> Callable[[Command], Command]:
     """Return a `--seeds A..B` option with the given default."""
     return click.option(
         "--seeds", default=default, show_default=True, help="A seed or an inclusive range A..B."

@@ -7,7 +7,6 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Seque
 from contextlib import ExitStack, aclosing, closing
 from dataclasses import replace
 from functools import partial
-from typing import TypeVar
 
 import trio
 
@@ -39,7 +38,6 @@ from sim.cluster.preload import preload_members
 
 __all__ = ["EXPORT_TIMEOUT_S", "HOME", "PIECE_BYTES", "PORT", "SimCluster", "Violation"]
 
-R = TypeVar("R")
 
 EXPORT_TIMEOUT_S = 120.0
 
@@ -110,7 +108,7 @@ class SimCluster(Fleet):
 
     # Client operations
 
-    async def _run_operation(
+    async def _run_operation[R](
         self, name: str, operation: str, cid: str, work: Callable[[SimNode], Awaitable[R]]
     ) -> R:
         async def work_in_turn(node: SimNode) -> R:
@@ -190,7 +188,7 @@ class SimCluster(Fleet):
         """Import pseudorandom content from a stream that yields a chunk every `interval_s`."""
         content = self._generate_content(cid, "", size)
 
-        async def chunks() -> AsyncGenerator[bytes, None]:
+        async def chunks() -> AsyncGenerator[bytes]:
             for offset in range(0, size, chunk_bytes):
                 yield content[offset : offset + chunk_bytes]
                 await trio.sleep(interval_s)

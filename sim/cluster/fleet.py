@@ -6,7 +6,6 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import PurePath
-from typing import TypeVar
 
 import trio
 
@@ -30,8 +29,6 @@ from sim.network.fabric import Fabric, LinkProfile
 from sim.network.host import SimHost
 from sim.storage.disk import SimDisk
 from sim.storage.inodes import DiskTiming
-
-R = TypeVar("R")
 
 PORT = 7100
 HOME = PurePath("/home/node")
@@ -288,7 +285,7 @@ class Fleet:
                 return name
         raise KeyError(f"unknown node: {node}")
 
-    async def run_on_node(self, name: str, work: Callable[[SimNode], Awaitable[R]]) -> R:
+    async def run_on_node[R](self, name: str, work: Callable[[SimNode], Awaitable[R]]) -> R:
         """Run `work` as a task inside the named node's process."""
         instance = self.machines[name].instance
         assert instance is not None, f"{name} was never started"

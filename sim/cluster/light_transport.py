@@ -123,7 +123,7 @@ class MessageStream(WebSocketStream):
         self._unsent += messages
         try:
             return self._flush()
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             return False
 
     def _flush(self) -> bool:
@@ -139,7 +139,7 @@ class MessageStream(WebSocketStream):
         while not self.ended.is_set():
             try:
                 segment = await self._segments.receive_segment()
-            except (trio.BrokenResourceError, trio.ClosedResourceError):
+            except trio.BrokenResourceError, trio.ClosedResourceError:
                 break
             self.received_bytes += len(segment)
             if isinstance(segment, PieceFragment):

@@ -164,7 +164,7 @@ def _describe_message(payload: bytes) -> tuple[str, int, str, bool]:
         return "piece", len(payload), "", True
     try:
         value = cbor2.loads(payload)
-    except (cbor2.CBORError, ValueError):
+    except cbor2.CBORError, ValueError:
         return "unreadable message", len(payload), "", False
     if not isinstance(value, dict):
         return "message", len(payload), "", False

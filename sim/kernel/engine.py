@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 from unittest import mock
 
 import trio
@@ -21,8 +21,6 @@ from sim.kernel.clock import SimClock
 from sim.kernel.entropy import RandomStreams, patch_nondeterminism
 from sim.kernel.leak_guard import ForbiddenSocketFactory, LeakGuard
 from sim.kernel.process import CURRENT_PROCESS, ProcessRunQueue, current_runner
-
-R = TypeVar("R")
 
 TRIO_INTERNALS: tuple[tuple[Any, tuple[str, ...]], ...] = (
     (trio_run, ("_ALLOW_DETERMINISTIC_SCHEDULING", "_r", "GLOBAL_RUN_CONTEXT")),
@@ -55,7 +53,7 @@ class SimulationAborted(Exception):
     """The run deadlocked or reached its virtual time limit."""
 
 
-def run(
+def run[R](
     main: Callable[[SimClock, RandomStreams], Awaitable[R]],
     *,
     seed: int,

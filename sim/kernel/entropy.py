@@ -14,15 +14,13 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any
 from unittest import mock
 
 import trio
 
 from sim.kernel.clock import SimClock
 from sim.kernel.leak_guard import LeakGuard
-
-R = TypeVar("R")
 
 WALL_EPOCH_S = 1_800_000_000.0
 """The wall clock at virtual time 0."""
@@ -70,7 +68,7 @@ def patch_nondeterminism(
         guard.check_caller("time.time_ns")
         return int((WALL_EPOCH_S + clock.now) * 1e9)
 
-    async def inline(work: Callable[..., R], *args: Any, **_: Any) -> R:
+    async def inline[R](work: Callable[..., R], *args: Any, **_: Any) -> R:
         guard.check_caller("a thread")
         await trio.lowlevel.checkpoint()
         return work(*args)

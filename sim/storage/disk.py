@@ -113,7 +113,7 @@ class SimDisk(Volume):
         self.check_available()
         try:
             return self.stat_inode(self._lookup(path))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
 
     def make_dirs(self, path: PurePath) -> None:
@@ -183,7 +183,7 @@ class SimDisk(Volume):
         self.check_available()
         try:
             inode = self._lookup(path)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return
         if isinstance(inode, DirInode):
             for name in sorted(inode.entries):

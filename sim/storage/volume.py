@@ -229,7 +229,7 @@ class Volume(DiskFaultState):
         try:
             self._begin_mutation("write", copy.number, 0, bytes(origin.data))
             self._reserve_space(path, len(origin.data), copy)
-        except (NoSpace, OSError):
+        except NoSpace, OSError:
             self.remove_in(directory, name)  # As `OsDirHandle.clone` does.
             raise
         copy.write(0, bytes(origin.data))  # A reflink moves no data, so write defects don't apply.

@@ -200,7 +200,7 @@ def test_stat_does_not_import_slow_modules(daemon: EmbeddedDaemon) -> None:
     answer, modules = result.stdout.splitlines()
     assert json.loads(answer)["name"] == "x"
     heavy = {"trio", "nacl", "cbor2", "h11", "rich", "asyncio", "platformdirs", "blake3"}
-    heavy |= {"numpy", "backports"}
+    heavy |= {"numpy", "_zstd"}
     assert not heavy & set(modules.split())
 
 

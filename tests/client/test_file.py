@@ -209,7 +209,7 @@ def test_block_publishes_text_when_wrapper_is_collected(
     assert daemon.read_all() == {("x", ""): b"[1][2]"}
 
 
-# The file stays open, so Python closes the `BufferedWriter` twice. From 3.13 on, it reports that.
+# The file stays open, so Python closes the `BufferedWriter` twice, and reports that.
 @pytest.mark.filterwarnings("ignore:Exception ignored .*BufferedWriter")
 @each_opener
 def test_block_publishes_text_when_nested_wrappers_are_collected(

@@ -32,7 +32,7 @@ def is_extension(new: Any, old: Any) -> bool:
     if isinstance(new, dict) and isinstance(old, dict):
         return all(key in new and is_extension(new[key], old[key]) for key in old)
     if isinstance(new, list) and isinstance(old, list):
-        return len(new) >= len(old) and all(map(is_extension, new, old))
+        return len(new) >= len(old) and all(map(is_extension, new, old, strict=False))
     return bool(type(new) is type(old) and new == old)
 
 

@@ -205,7 +205,7 @@ async def test_aclose_interrupts_bulk_send_and_receive(hosts: HostPair) -> None:
         try:
             while True:
                 await step()
-        except (trio.ClosedResourceError, trio.BrokenResourceError):
+        except trio.ClosedResourceError, trio.BrokenResourceError:
             ends.append(name)
 
     async with trio.open_nursery() as nursery:

@@ -34,7 +34,7 @@ def forked_commands(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_call() -> Generator[None, None, None]:
+def pytest_runtest_call() -> Generator[None]:
     try:
         return (yield)
     except NamespacesUnavailable as error:

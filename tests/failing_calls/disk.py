@@ -135,7 +135,7 @@ def _find_path(call: SystemCall, notification: Notification) -> str | None:
         if os.path.isabs(name):
             return name
         start = os.readlink(f"{process}/cwd" if fd == _AT_FDCWD else f"{process}/fd/{fd}")
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return None
     return os.path.normpath(os.path.join(start, name))
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 import trio
@@ -33,8 +33,6 @@ from gossipcache.protocol.codec import Message, decode, encode
 from gossipcache.protocol.signing import Identity
 from tests.fakes.channels import FakeChannel, LinkFaults, channel_pair
 
-M = TypeVar("M", bound=Message)
-R = TypeVar("R", bound=Message)
 LATENCY_S = 0.001
 
 
@@ -129,21 +127,23 @@ class FakeTransport:
         self._resolve, self._on_refused = resolve or board.address_of, on_refused
         self._serve_channel: ChannelHandler | None = None
 
-    def register_handler(self, message_type: type[M], handler: MessageHandler[M]) -> None:
+    def register_handler[M: Message](
+        self, message_type: type[M], handler: MessageHandler[M]
+    ) -> None:
         assert message_type not in self.handlers, f"duplicate handler for {message_type}"
         self.handlers[message_type] = handler
 
     def register_channel_handler(self, handler: ChannelHandler) -> None:
         self._serve_channel = handler
 
-    async def request(
+    async def request[R: Message](
         self, node: NodeId, message: Message, response_type: type[R], timeout_s: float
     ) -> R:
         with trio.move_on_after(timeout_s):
             return await self._request(await self._connect(node), message, response_type)
         raise TimedOut("request timed out")
 
-    async def request_address(
+    async def request_address[R: Message](
         self, address: Address, message: Message, response_type: type[R], timeout_s: float
     ) -> tuple[Peer, R]:
         with trio.move_on_after(timeout_s):
@@ -186,7 +186,9 @@ class FakeTransport:
             raise NodeUnreachable("a different node is listening at this address")
         return target
 
-    async def _request(self, target: FakeTransport, message: Message, response_type: type[R]) -> R:
+    async def _request[R: Message](
+        self, target: FakeTransport, message: Message, response_type: type[R]
+    ) -> R:
         response = await self._send(target, message)
         assert response is not None
         if not isinstance(response, response_type):
@@ -207,5 +209,5 @@ class FakeTransport:
         return response
 
 
-def _round_trip(message: M) -> M:
+def _round_trip[M: Message](message: M) -> M:
     return cast(M, decode(encode(message), cast(type[msgspec.Struct], type(message))))

@@ -74,7 +74,7 @@ def run_faults(config: RunConfig, directory: Path, log: Callable[[str], None] = 
                 host.install_clock_hook(scratch / f"clock-{host.name}")
         try:
             _Run(config, testbed, history, scratch, log).run()
-        except (Exception, KeyboardInterrupt):
+        except Exception, KeyboardInterrupt:
             history.incidents.append(f"the run was aborted:\n{traceback.format_exc()}")
         history.incidents += testbed.find_tracebacks()
         history.save(directory / "history.json")

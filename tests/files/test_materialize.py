@@ -492,9 +492,7 @@ def test_tar_is_reproducible_and_extracts_to_same_tree(
     target = Path(os_harness.root) / "unpacked"
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
         assert all(member.mtime == 0 and member.uid == 0 for member in tar)
-        # Extraction filters were added in Python 3.11.4.
-        safe: Any = {"filter": "data"} if hasattr(tarfile, "data_filter") else {}
-        tar.extractall(target, **safe)
+        tar.extractall(target)
     assert snapshot_tree(target) == snapshot_tree(tree_path)
 
 

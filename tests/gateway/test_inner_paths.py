@@ -99,7 +99,7 @@ def read_everywhere(
     for interface, read in readers.items():
         try:
             found[interface] = read()
-        except (EntryNotFound, FileNotFoundError):
+        except EntryNotFound, FileNotFoundError:
             found[interface] = None
     assert node.exists(path, tag) == (found["read"] is not None)
     for frontend in () if tag else ("cache", "s3"):

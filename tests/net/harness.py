@@ -212,14 +212,14 @@ async def intercept(victim: RpcNode, target: RpcNode, wrap: Wrap) -> AsyncIterat
                 seen.extend(data)
                 await sink.send_all(data)
             await sink.send_eof()
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             await trio.aclose_forcefully(sink)
 
     async def relay() -> None:
         async with await port.accept() as raw, await TrioNetwork().dial(address) as other_raw:
             try:
                 inner, outer = await wrap(raw, "acceptor"), await wrap(other_raw, "dialler")
-            except (trio.BrokenResourceError, ClusterMismatch):
+            except trio.BrokenResourceError, ClusterMismatch:
                 return  # The victim or the target rejected the attacker.
             async with trio.open_nursery() as pumps:
                 pumps.start_soon(pass_on, inner, outer)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from compression import zstd
 from contextlib import asynccontextmanager
 
 import pytest
@@ -13,7 +14,6 @@ from gossipcache.protocol.messages.transfer import Have, PieceRequest
 from gossipcache.system.compression import AdaptiveCompressor, compress_block
 from gossipcache.system.filesystem import BytesFile
 from gossipcache.system.tcp_stream import TcpStream
-from gossipcache.system.zstandard import zstd
 from tests.fakes.authority import FakeCluster
 from tests.fakes.channels import BufferSink
 from tests.fakes.weights import generate_bf16

@@ -120,7 +120,7 @@ async def test_hostile_input_closes_only_that_connection(case: str) -> None:
 async def send_ignoring_errors(stream: ByteStream, data: bytes) -> None:
     try:
         await stream.send_all(data)
-    except (trio.BrokenResourceError, trio.ClosedResourceError):
+    except trio.BrokenResourceError, trio.ClosedResourceError:
         pass
 
 

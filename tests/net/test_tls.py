@@ -6,7 +6,6 @@ import dataclasses
 import os
 import ssl
 from collections.abc import Callable
-from typing import TypeVar
 
 import pytest
 import trio
@@ -19,8 +18,6 @@ from tests.fakes.authority import FakeCluster
 from tests.fakes.env import InlineWorkers
 from tests.net.harness import make_tls
 from tests.net.memory import stream_pair
-
-R = TypeVar("R")
 
 
 def test_private_key_file_descriptor_is_closed() -> None:
@@ -48,7 +45,7 @@ async def test_tls_1_2_is_rejected() -> None:
 
 async def test_credentials_renewed_during_context_creation_are_used() -> None:
     class SlowWorkers(InlineWorkers):
-        async def run(self, work: Callable[[], R]) -> R:
+        async def run[R](self, work: Callable[[], R]) -> R:
             done = work()
             tls.update_credentials(new)
             return done

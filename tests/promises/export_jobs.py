@@ -109,7 +109,7 @@ class Command:
             return True
         try:
             return any(path.endswith("/.lock") for path in list_open_files(self.process.pid))
-        except (FileNotFoundError, PermissionError):  # It has exited.
+        except FileNotFoundError, PermissionError:  # It has exited.
             return False
 
     def finish(self) -> None:

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import tracemalloc
 from collections.abc import Iterable
+from compression import zstd
 from contextlib import suppress
 from random import Random
 from types import SimpleNamespace
@@ -17,7 +18,6 @@ from hypothesis import strategies as st
 
 from gossipcache.system import compression
 from gossipcache.system.compression import AdaptiveCompressor, compress_block, expand_block
-from gossipcache.system.zstandard import zstd
 from tests.fakes.weights import generate_bf16, generate_fp32
 
 MIB = 2**20

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager, nullcontext
 from pathlib import PurePath
-from typing import TypeVar
 
 import trio
 
@@ -28,8 +27,6 @@ from tests.fakes.env import fake_env
 from tests.fakes.links import FakeRpcNetwork
 from tests.fakes.manifests import PIECE, make_reference
 from tests.transfer.samples import StoreHarness
-
-R = TypeVar("R")
 
 
 async def find_no_holders(_task_id: bytes) -> list[NodeId]:

@@ -347,7 +347,7 @@ def _lock_checkout_directory(directory: Path, back_off: Callable[[str], None]) -
     while True:
         try:
             lock = FileLock(directory / ".lock")
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             # Another process may have pruned the empty directory that we had just created.
             lock = FileLock(directory / ".lock")
         with lock:

@@ -212,7 +212,7 @@ def _load_records(directory: Path) -> dict[bytes, DirectoryRecord]:
     try:
         data = (directory / ".stamps").read_bytes()
         return msgspec.msgpack.decode(data, type=dict[bytes, DirectoryRecord])
-    except (FileNotFoundError, msgspec.DecodeError):
+    except FileNotFoundError, msgspec.DecodeError:
         return {}
 
 
@@ -232,7 +232,7 @@ def _has_original_mtimes(path: Path) -> bool:
             (path / os.fsdecode(name)).lstat().st_mtime_ns == mtime_ns
             for name, mtime_ns in _load_mtimes(path).items()
         )
-    except (FileNotFoundError, NotADirectoryError, msgspec.DecodeError):
+    except FileNotFoundError, NotADirectoryError, msgspec.DecodeError:
         return False
 
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from contextvars import copy_context
 from itertools import takewhile
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -42,9 +42,6 @@ from gossipcache.system.thread_call import ThreadCall
 if TYPE_CHECKING:
     from gossipcache.system.filesystem import Disk
 
-T = TypeVar("T")
-R = TypeVar("R")
-B = TypeVar("B", ImportResult, ExportResult, bytes)
 MAX_BATCH_BYTES = 16 * 2**20
 MAX_CONCURRENT_REQUESTS = 4
 
@@ -165,7 +162,7 @@ def write_small_outputs(
     return outcomes
 
 
-def run_remaining(
+def run_remaining[T, R](
     client: ControlClient,
     requests: Sequence[T],
     results: dict[int, R | GossipcacheError],
@@ -183,7 +180,7 @@ def run_remaining(
     return list_outcomes(results, len(requests))
 
 
-def list_outcomes(
+def list_outcomes[R](
     results: Mapping[int, R | GossipcacheError], count: int
 ) -> list[R | GossipcacheError]:
     """Return the results in order. Those that are missing were not started before the deadline."""
@@ -191,7 +188,9 @@ def list_outcomes(
     return [results.get(index, not_reached) for index in range(count)]
 
 
-def run_until_failure(client: ControlClient, items: Sequence[T], work: Callable[[T], R]) -> list[R]:
+def run_until_failure[T, R](
+    client: ControlClient, items: Sequence[T], work: Callable[[T], R]
+) -> list[R]:
     """Return the result of `work` for each item, or raise the first error. No work starts after it.
 
     That suits the parts of one whole. Each of them could wait in turn for the same lost machine.
@@ -213,7 +212,7 @@ def run_until_failure(client: ControlClient, items: Sequence[T], work: Callable[
     return [results[index] for index in range(len(items))]
 
 
-def run_concurrently(
+def run_concurrently[T](
     client: ControlClient,
     work: Callable[[T], None],
     items: Iterable[T],
@@ -244,7 +243,7 @@ def run_concurrently(
         raise
 
 
-def pack_batches(
+def pack_batches[T](
     items: Iterable[T], get_size: Callable[[T], int], limit_bytes: int = MAX_BATCH_BYTES
 ) -> Iterator[list[T]]:
     """Group `items` into batches that fit in one request."""
@@ -261,7 +260,7 @@ def pack_batches(
         yield batch
 
 
-def require_success(
+def require_success[B: (ImportResult, ExportResult, bytes)](
     verb: str, keys: Sequence[object], outcomes: Sequence[B | GossipcacheError]
 ) -> tuple[B, ...]:
     """Return the results, or raise `PartialFailure` with the `keys` of those that have failed."""

@@ -10,7 +10,7 @@ import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO
 
 from msgspec.structs import replace
 
@@ -48,10 +48,8 @@ MAX_STALL_S = 120.0
 """Allows for syncing a large output, which shows no progress."""
 _SCRATCH_PREFIX = "gossipcache-once-"
 
-R = TypeVar("R")
 
-
-def get_or_create(
+def get_or_create[R](
     client: ControlClient,
     request: ImportRequest,
     create: Callable[[Path], object],
@@ -99,7 +97,7 @@ def get_or_create(
         try:
             with use_basic_hints(), pause:
                 return download(), imported
-        except (NodeUnreachable, EntryNotFound):  # Its only holder has died, or it has expired.
+        except NodeUnreachable, EntryNotFound:  # Its only holder has died, or it has expired.
             if not may_retry or imported is not None or attempts == MAX_ATTEMPTS:
                 raise
 
@@ -185,7 +183,7 @@ def _is_available(client: ControlClient, request: ImportRequest) -> bool:
     assert request.cid is not None
     try:
         client.send(StatRequest(TaskQuery(request.cid, request.tag)))
-    except (IntegrityError, NodeUnreachable, EntryNotFound):
+    except IntegrityError, NodeUnreachable, EntryNotFound:
         return False
     return True
 

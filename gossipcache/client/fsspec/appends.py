@@ -64,7 +64,7 @@ class Append:
         for _ in range(MAX_ATTEMPTS):
             try:
                 return self._publish(current)
-            except (Conflict, EntryNotFound):
+            except Conflict, EntryNotFound:
                 tried, current = current, find_appendable(self._connect(), self._task)
                 if _get_version(current) == _get_version(tried):
                     raise  # No other writer is the cause.

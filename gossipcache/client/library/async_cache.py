@@ -24,11 +24,8 @@ from typing import (
     Any,
     AnyStr,
     Concatenate,
-    Generic,
     Literal,
-    ParamSpec,
     Self,
-    TypeVar,
     overload,
 )
 
@@ -60,8 +57,6 @@ from gossipcache.requests import TaskQuery, Version
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
 MAX_CONCURRENT_CALLS = 1000
 """Each call takes a thread and a connection. A node accepts slightly more connections."""
@@ -85,7 +80,7 @@ _depth = ContextVar("gossipcache", default=0)
 """How many slots of `_hold_connection_slot` the running code is nested in."""
 
 
-def _make_async(
+def _make_async[**P, R](
     sync_method: Callable[Concatenate[Cache, P], R], descriptors: int = CALL_DESCRIPTORS
 ) -> Callable[Concatenate[AsyncCache, P], Coroutine[Any, Any, R]]:
     """Wrap a `Cache` method so that it runs in a worker thread.
@@ -409,12 +404,12 @@ class AsyncCache:
         """Return an async iterator over the versions of an entry; see `Cache.watch`."""
         return _VersionIterator(self, TaskQuery(name, tag), timeout_s)
 
-    async def _run_in_thread(self, work: Callable[[Cache], R]) -> R:
+    async def _run_in_thread[R](self, work: Callable[[Cache], R]) -> R:
         cache = self._cache._clone()
         return await _call_in_thread(cache, partial(work, cache))
 
 
-class AsyncEntryFile(Generic[AnyStr]):
+class AsyncEntryFile[AnyStr: (bytes, str)]:
     """The binary or text file that `AsyncCache.open` yields."""
 
     def __init__(self, cache: Cache, file: Any, timeout_s: float | None) -> None:
@@ -467,7 +462,7 @@ class AsyncEntryFile(Generic[AnyStr]):
         return int(await _call_in_thread(self._cache, self._file.tell))
 
 
-async def _call_in_thread(cache: Cache, work: Callable[[], R]) -> R:
+async def _call_in_thread[R](cache: Cache, work: Callable[[], R]) -> R:
     """Run `work`, which uses `cache`, in a worker thread.
 
     On cancellation we shut down its connections, which stops both the node's work and the thread.

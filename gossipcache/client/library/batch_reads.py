@@ -43,7 +43,7 @@ def read_files(
             outcomes[valid[position]] = outcome
     except TimedOut as error:  # The files that have arrived are still of use.
         return [outcomes.get(index, error) for index in range(len(files))]
-    except (UnsupportedVersion, NotFound):  # A missing file is an outcome, so this is the route.
+    except UnsupportedVersion, NotFound:  # A missing file is an outcome, so this is the route.
         outcomes |= _read_without_batch(client, request, {index: files[index] for index in valid})
     return [outcomes[index] for index in range(len(files))]
 

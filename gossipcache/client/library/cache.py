@@ -111,7 +111,6 @@ from gossipcache.requests import (
     Version,
 )
 from gossipcache.system.filesystem import ROOT_UID
-from gossipcache.system.paths import walk_readable
 
 if TYPE_CHECKING:
     from typing import Self
@@ -552,7 +551,7 @@ class Cache:
             # pruned as an old version, or as that of a deleted name.
             token = os.urandom(16).hex()
             task = TaskQuery(name, token, f"private:{token}")
-            size_bytes = sum(path.lstat().st_size for path in walk_readable(output))
+            size_bytes = sum(path.lstat().st_size for path in (output, *output.rglob("*")))
             move, look_up = partial(move_output, output), partial(look_up_tasks, client)
             checkouts = CheckoutCache(self._checkout_root)
             return checkouts.get_or_create(task, size_bytes, move, look_up, client.back_off)

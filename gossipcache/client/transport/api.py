@@ -13,7 +13,7 @@ from contextlib import closing, contextmanager
 from copy import copy
 from threading import Event
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, urlencode
 
 import msgspec
@@ -85,7 +85,6 @@ if TYPE_CHECKING:
     from gossipcache.client.transport.http import Part
 
 Fields = Mapping[str, object]
-R = TypeVar("R")
 
 JSON_TYPE = "application/json"
 NDJSON_TYPE = "application/x-ndjson"
@@ -181,7 +180,7 @@ class ControlClient:
         """Close the idle connections."""
         self._pool.close()
 
-    def send(
+    def send[R](
         self,
         request: Request[R],
         on_progress: ProgressCallback | None = None,
@@ -307,7 +306,7 @@ class ControlClient:
             )
         )
 
-    def run_batch(
+    def run_batch[R](
         self, batch: Request[None], entries: Sequence[tuple[Request[R], bytes | None]]
     ) -> Iterator[tuple[int, R | GossipcacheError, bytes]]:
         """Send (request, content) pairs, and yield the index, outcome and content of each reply."""
@@ -367,7 +366,7 @@ class ControlClient:
                     continue
                 if not self._consistent or version in self.send(HistoryRequest(task)).versions:
                     return version
-            except (Interrupted, NodeUnreachable, EntryNotFound, TimedOut):
+            except Interrupted, NodeUnreachable, EntryNotFound, TimedOut:
                 pass
             self.back_off(f"wait for a new version of {task.cid!r}")
 

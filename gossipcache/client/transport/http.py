@@ -17,7 +17,7 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple
 from weakref import finalize
 
 from gossipcache.client.transport.caller_errors import raise_if_callers
@@ -47,7 +47,7 @@ from gossipcache.system.fork_safety import close_in_forked_children, fork_lock
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, WriteableBuffer
 
-    Part: TypeAlias = "ReadableBuffer | PipeChunk"
+    type Part = ReadableBuffer | PipeChunk
 
 MAX_LINE_BYTES = 16 * 2**20
 MAX_HEAD_LINE_BYTES = 64 * 1024
@@ -150,7 +150,7 @@ class HttpConnection:
         try:
             self._connect(self._home.control_path, timeout_s)
             self._check_peer_uid()
-        except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError):
+        except FileNotFoundError, ConnectionRefusedError, NotADirectoryError:
             self._home.check_available()  # The system-wide node is no substitute for it.
             if not self._home.is_default or is_locked(self._home):
                 raise
@@ -455,7 +455,7 @@ def _is_node_hung(home: Home) -> bool:
         return not deadline.was_queued
     except OSError as error:
         raise_if_callers(error)
-    except (MalformedResponse, StaleConnection, GossipcacheError):
+    except MalformedResponse, StaleConnection, GossipcacheError:
         pass  # If the node has gone, the request that waits for it fails by itself.
     return False
 

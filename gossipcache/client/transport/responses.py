@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -38,7 +38,6 @@ from gossipcache.requests import (
 if TYPE_CHECKING:
     from gossipcache.client.transport.http import Part
 
-R = TypeVar("R")
 
 COPY_BUFFER_BYTES = 1024 * 1024
 
@@ -272,7 +271,7 @@ def parse_json_object(text: bytes) -> JsonObject:
 def parse_line(text: bytes) -> _Line:
     try:
         return _LINE_DECODER.decode(text)
-    except (msgspec.DecodeError, UnicodeError):
+    except msgspec.DecodeError, UnicodeError:
         pass  # The slower way accepts more, and explains the rest.
     try:
         return msgspec.convert(parse_json_object(text), _Line)
@@ -280,7 +279,7 @@ def parse_line(text: bytes) -> _Line:
         raise make_other_build_error(error) from error
 
 
-def decode_result(request_type: type[Request[R]], response: Mapping[str, object]) -> R:
+def decode_result[R](request_type: type[Request[R]], response: Mapping[str, object]) -> R:
     try:
         return request_type.decode_result(response)
     except msgspec.ValidationError as error:

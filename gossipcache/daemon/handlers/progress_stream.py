@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from gossipcache.daemon.handlers.call import ApiCall
 from gossipcache.httpd.exchange import Exchange
 from gossipcache.httpd.ndjson import NDJSON_HEADER, ProgressWriter, encode_line
 from gossipcache.model.results import ProgressCallback
-
-T = TypeVar("T")
 
 
 async def stream_operation(
@@ -21,7 +18,7 @@ async def stream_operation(
     await finish_with_result(call.exchange, call.node.name_offline_machines(result))
 
 
-async def run_with_progress_stream(
+async def run_with_progress_stream[T](
     exchange: Exchange, operation: Callable[[ProgressCallback], Awaitable[T]]
 ) -> T:
     """Start an NDJSON response and write the progress of `operation` to it."""

@@ -6,7 +6,7 @@ import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import PurePath
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -17,7 +17,6 @@ from gossipcache.requests import MAX_BATCH_ENTRIES, Request
 from gossipcache.system.disk import OsFile
 
 OCTET_STREAM_MEDIA_TYPE = "application/octet-stream"
-R = TypeVar("R", bound=Request[Any])
 MAX_BATCH_BYTES = 32 * 2**20
 
 
@@ -32,7 +31,9 @@ def decode_json_object(data: bytes) -> dict[str, object]:
     return values
 
 
-async def read_batch_requests(exchange: Exchange, request_type: type[R]) -> list[R]:
+async def read_batch_requests[R: Request[Any]](
+    exchange: Exchange, request_type: type[R]
+) -> list[R]:
     """Decode a body that has the parameters of one request on each line."""
     lines = (await exchange.read_body(MAX_BATCH_BYTES)).splitlines()
     check_batch_size(len(lines))

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 from cachetools import FIFOCache
@@ -89,7 +89,6 @@ NO_SCHEDULER_REACHABLE = ErrorReport(
     "check this machine's network connection and that the schedulers are running; if they are"
     " gone for good, run 'gossipcache cluster recover FILE' with the recovery file",
 )
-M = TypeVar("M", bound=Message)
 
 _log = logging.getLogger(__name__)
 
@@ -111,7 +110,9 @@ class DatagramTransport:
         self.datagrams: DatagramSocket | None = None
         """None while the node is offline, in which case outgoing messages are dropped."""
 
-    def register_handler(self, message_type: type[M], handler: Callable[[M], None]) -> None:
+    def register_handler[M: Message](
+        self, message_type: type[M], handler: Callable[[M], None]
+    ) -> None:
         """Route datagrams of a non-membership `message_type` to `handler`."""
         self._handlers[message_type] = handler
         self._message_types |= message_type
@@ -718,7 +719,7 @@ class MembershipService:
         if address is not None:
             self._transport.send(address, message)
 
-    def register_datagram_handler(
+    def register_datagram_handler[M: Message](
         self, message_type: type[M], handler: Callable[[M], None]
     ) -> None:
         """Route incoming datagrams of `message_type` to `handler`."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Hashable, Iterable
-from typing import Any, TypeVar, assert_never
+from typing import Any, assert_never
 
 from gossipcache.dht.membership import push_pull_codec
 from gossipcache.dht.membership.anti_entropy import AntiEntropy
@@ -56,7 +56,6 @@ GOSSIP_FANOUT = 3
 """How many members receive updates in each gossip round."""
 MAX_LOCAL_HEALTH_SCORE = 8
 """The cap on Lifeguard's local health score. Timeouts are multiplied by the score plus one."""
-T = TypeVar("T", bound=Signed | Accusation)
 
 _SUSPICION_PROBE_FANOUT = 4
 """The expected number of random schedulers that probe a suspect, besides its three successors."""
@@ -424,7 +423,7 @@ class SwimCore:
         self._apply_updates(records, accusations, now, source)
         return self.state.find_refuting_records(accusations)
 
-    def _drop_duplicate_updates(self, items: Iterable[T]) -> list[T]:
+    def _drop_duplicate_updates[T: Signed | Accusation](self, items: Iterable[T]) -> list[T]:
         """Return the updates that are not already in our broadcast queue."""
         return [item for item in items if not self._queue.record_duplicate(item)]
 
@@ -457,7 +456,7 @@ class SwimCore:
                 else:
                     self.state.apply_accusation(item, now)
                 cost = self._verifier.verify_count - count_before
-            except (IntegrityError, ProtocolError):
+            except IntegrityError, ProtocolError:
                 self._metrics.gossip_invalid_signatures.inc()
                 cost = INVALID_SIGNATURE_COST
             if cost and sender is not None:
@@ -475,7 +474,7 @@ class SwimCore:
             return None
         try:
             member = self._verifier.authorize(self._verifier.verify_record(record))
-        except (IntegrityError, NotPermitted, ProtocolError):
+        except IntegrityError, NotPermitted, ProtocolError:
             self._verify_limiter.charge(sender, INVALID_SIGNATURE_COST, now)
             return None
         self._verify_limiter.charge(sender, 1, now)

@@ -18,7 +18,7 @@ from functools import partial
 from itertools import count
 from math import inf
 from operator import attrgetter
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
 import trio
@@ -114,7 +114,6 @@ WATCH_POLL_INTERVAL_S = 5.0
 _TRANSIENT_ERRORS = (Busy, NodeUnreachable, NotReady, ProtocolError, TimedOut)
 _Listings = dict[TaskName, list[ListedTask]]
 """The rows that the schedulers have sent for each task, newest first."""
-ResponseT = TypeVar("ResponseT", ReadRecordsResponse, WriteRecordsResponse)
 
 
 @dataclass(frozen=True)
@@ -528,7 +527,7 @@ class RecordClient:
                     response = await self.rpc.request(
                         node, message, ListTasksResponse, self.config.request_timeout_s
                     )
-                except (Busy, NotReady):
+                except Busy, NotReady:
                     await trio.sleep(RETRY_INTERVAL_S)
                     continue
                 except NotPermitted as refusal:
@@ -797,7 +796,7 @@ class RecordClient:
             raise make_quorum_timeout_error()
         await trio.sleep(delay_s)
 
-    async def _send_hedged(
+    async def _send_hedged[ResponseT: (ReadRecordsResponse, WriteRecordsResponse)](
         self,
         request: ReadRecordsRequest | WriteRecordsRequest,
         response_type: type[ResponseT],

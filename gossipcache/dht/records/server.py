@@ -460,7 +460,7 @@ class RecordServer:
                     now, local_s = trio.current_time(), self.env.wall_time()
                     wall_s = estimate_remote_time(response.wall_s, local_s, now - sent_at)
                     self._clock_samples[node] = now, wall_s
-            except (GossipcacheError, OSError):
+            except GossipcacheError, OSError:
                 pass  # The caller notices that the response is missing.
             finally:
                 outstanding -= 1

@@ -21,7 +21,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import Literal, TypeVar
+from typing import Literal
 
 import msgspec
 import trio
@@ -62,7 +62,6 @@ hub_token: ContextVar[str] = ContextVar("hub_token", default="")
 ListingPolicy = Literal["always", "if_cheap", "never"]
 """When to provide the files of a commit. That is cheap if they are cached, or take one request."""
 
-T = TypeVar("T")
 _CommitFetch = Callable[[], Awaitable[Commit]]
 
 
@@ -408,7 +407,7 @@ class HubMirror:
             await self.send_file(exchange, repository, commit, path, headers)
 
 
-async def _fetch_with_best_token(
+async def _fetch_with_best_token[T](
     origin: UpstreamHub, commit: Commit, token: str, fetch: Callable[[str], Awaitable[T]]
 ) -> T:
     """Call `fetch` with the caller's token, or for a public commit perhaps with the node's."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import trio
 from cachetools import LRUCache
@@ -34,8 +34,6 @@ OFFLOAD_THRESHOLD_FILES = 500
 """Commits with more files than this are processed in a worker thread."""
 MAX_CACHED_COMMITS = 1000
 MAX_CACHED_FILES = 200_000
-
-T = TypeVar("T")
 
 
 class Revision(NamedTuple):
@@ -148,7 +146,7 @@ class RevisionResolver:
         self._commits[signed.hash] = commit
         return commit
 
-    async def offload(self, work: Callable[[], T], *, is_large: bool) -> T:
+    async def offload[T](self, work: Callable[[], T], *, is_large: bool) -> T:
         """Call `work`, in a worker thread if `is_large` is set, to keep the event loop responsive.
 
         Only one such thread runs at a time, because each competes with the event loop for the GIL.

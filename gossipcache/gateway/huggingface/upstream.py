@@ -6,7 +6,7 @@ import math
 import re
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
-from typing import TYPE_CHECKING, Annotated, TypeVar, get_args
+from typing import TYPE_CHECKING, Annotated, get_args
 from urllib.parse import quote
 
 import msgspec
@@ -44,8 +44,6 @@ MAX_LISTED_FILES = 50_000
 _OMITTED_METADATA_FIELDS = frozenset(("siblings", "spaces", "widgetData"))
 """Large metadata fields that are not needed to load a model."""
 _GATED_HINT = "request access, and set HF_TOKEN to your Hub token"
-
-T = TypeVar("T")
 
 
 class Page(msgspec.Struct):
@@ -176,7 +174,7 @@ class UpstreamHub(OriginClient):
         async with self.open("HEAD", url, _HubAuth(token), stay_on_origin=True) as response:
             return url, response.headers
 
-    async def read_api(
+    async def read_api[T](
         self, repository: Repository, endpoint: str, token: str, kind: type[T]
     ) -> list[T]:
         """Fetch the pages of an endpoint of a repository."""
@@ -229,14 +227,14 @@ class UpstreamHub(OriginClient):
 
     def iter_file(
         self, repository: Repository, commit: Commit, path: str, token: str, start: int, stop: int
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Yield the bytes `[start, stop)` of a file."""
         url = _build_file_path(repository, commit.id, path)
         return self.iter_range(url, _HubAuth(token), {}, commit.files[path].size, start, stop)
 
     async def iter_public_file(
         self, repository: Repository, commit: Commit, path: str, token: str, start: int, stop: int
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Yield the bytes `[start, stop)` of a file that everyone will be allowed to read.
 
         The repository may have been restricted since its commit was cached. An anonymous download
@@ -274,7 +272,7 @@ class UpstreamHub(OriginClient):
         endpoint = f"revision/{commit.id}?expand=gated&expand=private"
         try:
             about, *_ = await self.read_api(repository, endpoint, token, JsonObject)
-        except (NotFound, NotPermitted):
+        except NotFound, NotPermitted:
             return False
         return _is_reported_public(about)
 

@@ -35,7 +35,7 @@ async def read_error_body(response: httpx2.Response) -> bytes:
     return body
 
 
-async def iter_body(response: httpx2.Response) -> AsyncGenerator[bytes, None]:
+async def iter_body(response: httpx2.Response) -> AsyncGenerator[bytes]:
     """Yield a body in chunks, because each costs a thread switch. Time out if it trickles."""
     import httpx2
 

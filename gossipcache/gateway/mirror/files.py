@@ -37,7 +37,7 @@ class MirroredFile:
     size: int
     etag: str
     checksum: OriginChecksum | None
-    iter_range: Callable[[int, int], AsyncGenerator[bytes, None]]
+    iter_range: Callable[[int, int], AsyncGenerator[bytes]]
     """Fetches a half-open range from the origin."""
     modified_at: float | None = None
     """The Unix time since which the requested name has had this content, if that is known."""

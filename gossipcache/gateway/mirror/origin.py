@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
 from contextlib import aclosing, asynccontextmanager, contextmanager
 from types import MappingProxyType
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import unquote, urlsplit
 
 import msgspec
@@ -43,8 +43,6 @@ RETRY_BACKOFF = Backoff(first_s=1.0, longest_s=8.0)
 MAX_DOCUMENT_BYTES = 64 * 2**20
 MAX_REASON_CHARS = 500
 NO_HEADERS: Mapping[str, str] = MappingProxyType({})
-
-T = TypeVar("T")
 
 
 class RequestBlocked(NodeUnreachable):
@@ -254,7 +252,7 @@ class OriginClient(ABC):
                         self._check_document_size(len(data))
         return bytes(data), response
 
-    async def read_json_pages(
+    async def read_json_pages[T](
         self,
         path: str,
         auth: OriginAuth,
@@ -285,7 +283,7 @@ class OriginClient(ABC):
             except httpx2.InvalidURL as error:
                 raise self.make_invalid_response_error(str(error)) from error
 
-    def decode_json(self, data: bytes, kind: type[T]) -> T:
+    def decode_json[T](self, data: bytes, kind: type[T]) -> T:
         """Decode a response body, or raise `NodeUnreachable`."""
         try:
             return decode_json(data, kind)
@@ -300,7 +298,7 @@ class OriginClient(ABC):
         size: int,
         start: int,
         stop: int,
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Yield the bytes `[start, stop)` of a file of `size` bytes, resuming after errors.
 
         A failure to connect is not retried until some data has arrived, because another node may

@@ -139,7 +139,7 @@ class _RangeCopier:
             is_local = self._context.objects.is_cached(signed)
             try:
                 await self._copy_from_store(signed, "local" if is_local else "peer")
-            except (IntegrityError, NodeUnreachable, NoSpace, EntryNotFound):
+            except IntegrityError, NodeUnreachable, NoSpace, EntryNotFound:
                 if self._offset > self.start:
                     raise
         if self._offset < self.stop:
@@ -172,14 +172,14 @@ class _RangeCopier:
                 await self._copy_after_stall(fetch.done)
             if self._offset < self.stop:
                 await self._copy_from_store(*await fetch.wait())
-        except (Conflict, NoSpace, NotFound, NotPermitted, TimedOut):
+        except Conflict, NoSpace, NotFound, NotPermitted, TimedOut:
             # It cannot be cached, or the origin has refused the caller who started the fetch.
             await self._copy_from_origin()
 
     async def _copy_after_stall(self, done: trio.Event) -> None:
         try:
             await self._copy_from_origin()
-        except (Busy, NodeUnreachable):
+        except Busy, NodeUnreachable:
             if not await self._follow_spool(done, LAST_TIMEOUT_S):
                 raise
 

@@ -6,7 +6,7 @@ import hashlib
 import math
 import re
 from functools import partial
-from typing import TYPE_CHECKING, Literal, TypeVar
+from typing import TYPE_CHECKING, Literal
 
 import msgspec
 from cachetools import LRUCache
@@ -42,8 +42,6 @@ ACCEPT_HEADERS = {
     " application/vnd.docker.distribution.manifest.list.v2+json,"
     " application/vnd.docker.distribution.manifest.v2+json, */*"
 }
-
-T = TypeVar("T")
 
 
 class RegistryDenied(NotPermitted):
@@ -119,7 +117,7 @@ class RegistryMirror(OriginClient):
         headers = [("content-type", found.media_type), ("docker-content-digest", found.digest)]
         try:
             await self._files.send(exchange, file, headers)
-        except (IntegrityError, NodeUnreachable):
+        except IntegrityError, NodeUnreachable:
             await revalidate()  # The registry may have misreported the size.
             raise
 
@@ -136,7 +134,7 @@ class RegistryMirror(OriginClient):
     def parse_reason(self, response: httpx2.Response, body: bytes) -> OriginReason:
         try:
             first, *_ = decode_json(body, _ErrorResponse).errors
-        except (msgspec.DecodeError, ValueError):
+        except msgspec.DecodeError, ValueError:
             return OriginReason()
         return OriginReason(first.code, first.message)
 
@@ -152,7 +150,7 @@ class RegistryMirror(OriginClient):
         hint = "check the name, and the login in gateway.oci_auth_file"
         return RegistryDenied(reason.code, message, hint)
 
-    async def _list(self, name: str, endpoint: str, kind: type[T]) -> list[T]:
+    async def _list[T](self, name: str, endpoint: str, kind: type[T]) -> list[T]:
         name = self._expand_name(name)
 
         async def fetch() -> bytes:

@@ -78,7 +78,7 @@ class BodyReader:
         check_space_for_checksums(target.metadata, checksums.get_checksums())
         md5 = hashlib.md5(usedforsecurity=False)
 
-        async def hash_chunks() -> AsyncGenerator[Buffer, None]:
+        async def hash_chunks() -> AsyncGenerator[Buffer]:
             async for chunk in chunks:
                 await update_hash(self.env, md5.update, chunk)
                 yield chunk
@@ -93,7 +93,7 @@ class BodyReader:
 
     async def verify_chunks(
         self, chunks: AsyncIterator[Buffer], checksums: ChecksumVerifier
-    ) -> AsyncGenerator[Buffer, None]:
+    ) -> AsyncGenerator[Buffer]:
         """Yield `chunks`, and then raise `IntegrityError` unless they match `checksums`."""
         async for chunk in chunks:
             if not checksums.is_empty:
@@ -103,7 +103,7 @@ class BodyReader:
 
     async def _iter_verified_body(
         self, request: S3Request, checksums: ChecksumVerifier
-    ) -> AsyncGenerator[Buffer, None]:
+    ) -> AsyncGenerator[Buffer]:
         """Yield the decoded body, and then verify its size and checksums."""
         decoder, size = _create_chunk_decoder(request), 0
         async with aclosing(request.exchange.iter_body()) as parts:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing
-from typing import TypeVar
 from urllib.parse import quote
 
 from gossipcache.gateway.paths import PathInfo
@@ -21,10 +20,8 @@ from gossipcache.httpd.exchange import parse_uint
 MAX_KEYS_PER_REQUEST = 1000
 """The limit for one page of a listing, and for one DeleteObjects request."""
 
-T = TypeVar("T")
 
-
-async def read_page(items: AsyncGenerator[T, None], limit: int) -> tuple[list[T], bool]:
+async def read_page[T](items: AsyncGenerator[T], limit: int) -> tuple[list[T], bool]:
     """Return up to `limit` items, and whether a further page follows."""
     page: list[T] = []
     async with aclosing(items):

@@ -150,7 +150,7 @@ class BucketMirror(OriginClient):
             try:
                 await self._send_object(request, path, fresh)
                 return
-            except (NotFound, PreconditionFailed, S3Error):
+            except NotFound, PreconditionFailed, S3Error:
                 # The origin or the client may know of a later version.
                 self._fresh_versions.pop(path, None)
                 if request.exchange.response_started:

@@ -105,7 +105,7 @@ class MultipartUpload:
         """Return the request that stores a part, replacing any with the same number."""
         return _build_request(self._part_cid, _format_part_tag(parse_part_number(part_number)))
 
-    async def iter_parts(self, after: int) -> AsyncGenerator[tuple[int, PathInfo], None]:
+    async def iter_parts(self, after: int) -> AsyncGenerator[tuple[int, PathInfo]]:
         """Yield the parts whose number is greater than `after`, in order."""
         cursor = (self._part_cid, _format_part_tag(after))
         async with aclosing(self._objects.iter_tasks(self._part_cid, cursor)) as tasks:
@@ -143,7 +143,7 @@ class MultipartUpload:
         return parts
 
     @trio.as_safe_channel
-    async def iter_content(self, parts: Sequence[Manifest]) -> AsyncGenerator[Buffer, None]:
+    async def iter_content(self, parts: Sequence[Manifest]) -> AsyncGenerator[Buffer]:
         """Yield the content of `parts`, and then check that the upload has not been aborted.
 
         Use it with `async with`. The generator runs in its own task, because it yields inside the
@@ -166,7 +166,7 @@ class MultipartUpload:
 
 async def iter_uploads(
     objects: ObjectStore, prefix: str, after: tuple[str, str] | None, delimiter: str
-) -> AsyncGenerator[tuple[str, PathInfo], None]:
+) -> AsyncGenerator[tuple[str, PathInfo]]:
     """Yield the id and path of each upload whose path starts with `prefix`, sorted by path.
 
     `after` is a path and an optional upload id. Paths that contain `delimiter` after the prefix

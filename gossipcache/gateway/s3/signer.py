@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 import trio
 
@@ -26,8 +26,6 @@ _REGION_PATTERN = re.compile(r"(?<=\.)[a-z]{2}(-[a-z]+)+-[0-9]+(?=\.amazonaws\.c
 _AWS_HOST_PATTERN = re.compile(
     r"(?P<service>s3(-fips)?(\.dualstack)?)([.-][a-z0-9-]+)?\.(?P<domain>amazonaws\.com(\.cn)?)"
 )
-
-T = TypeVar("T")
 
 
 class _Profile(NamedTuple):
@@ -105,7 +103,7 @@ class BucketSigner(OriginAuth):
         region = match[0] if match else session.get_config_variable("region")
         return _Profile(credentials, keys, region)
 
-    async def _call_botocore(
+    async def _call_botocore[T](
         self, call: Callable[[], T], limiter: trio.CapacityLimiter | None = None
     ) -> T:
         """Make a call in a thread, because finding or refreshing credentials uses the network."""

@@ -189,7 +189,7 @@ class PolicyService:
     def handle_update(self, message: PolicyUpdate | RecoveryDatagram) -> None:
         try:
             self.apply_update(message.signing_keys, message.policy)
-        except (IntegrityError, ProtocolError):
+        except IntegrityError, ProtocolError:
             self.metrics.policy_invalid_signatures.inc()
 
     # Persistence

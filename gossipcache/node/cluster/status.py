@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, TypeVar, cast, get_args
+from typing import Any, cast, get_args
 
 import trio
 from msgspec.structs import replace
@@ -53,8 +53,6 @@ from gossipcache.transfer.limits import TransferLimits
 from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.link_meter import LinkMeter
 from gossipcache.transfer.store.quota import SpaceQuota
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -161,7 +159,7 @@ class StatusReporter:
         message, hint = self._insert_names(NO_QUORUM_WARNING, offline)
         return ErrorReport(QuorumLost.code, message, hint)
 
-    def name_offline_machines(self, outcome: T) -> T:
+    def name_offline_machines[T](self, outcome: T) -> T:
         """Replace `OFFLINE_CAUSE` in a text, an error or the warnings of a result with the names.
 
         The control API and the gateways pass everything that they tell a user through here.

@@ -306,7 +306,7 @@ class _Batch:
             raise Conflict(f"cannot read {name}: it was replaced during the read", "read it again")
 
     async def _stream(
-        self, position: int, chunks: AsyncGenerator[Buffer, None], size: int, index: int = 0
+        self, position: int, chunks: AsyncGenerator[Buffer], size: int, index: int = 0
     ) -> None:
         """Deliver a range. A reader withholds a file's last chunk until it has been verified."""
         is_last_range = index == len(self.ranges.get(position, _WHOLE_FILE)) - 1

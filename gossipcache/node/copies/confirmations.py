@@ -214,7 +214,7 @@ class CopyConfirmer:
                 role = await find_copy_role(self.catalog, self.scheduler_client, signed, uncounted)
                 if role == "needed":
                     await run(unlink)
-        except (GossipcacheError, OSError):
+        except GossipcacheError, OSError:
             return False
         return True
 

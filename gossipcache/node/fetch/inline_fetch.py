@@ -179,7 +179,7 @@ class InlineFetcher:
 
     async def request_entries(
         self, node: NodeId, ids: Iterable[bytes], *, by_task: bool
-    ) -> AsyncGenerator[tuple[bytes, InlineContentEntry], None]:
+    ) -> AsyncGenerator[tuple[bytes, InlineContentEntry]]:
         """Yield each id with the node's response to it, stopping at the first failed request."""
         remaining = deque(ids)
         while remaining:
@@ -282,7 +282,7 @@ class InlineFetcher:
         for blob_id in dict.fromkeys(item.blob_id for item in references):
             try:
                 found[blob_id] = self.store.reader.read_small(blob_id)
-            except (GossipcacheError, OSError):
+            except GossipcacheError, OSError:
                 self.metrics.piece_read_errors.inc()
         return found
 

@@ -152,7 +152,7 @@ class InlinePartClient:
             response = await self.transport.request(
                 holder, request, InlinePartResponse, PART_TIMEOUT_S
             )
-        except (NodeUnreachable, TimedOut):
+        except NodeUnreachable, TimedOut:
             # The reads that wait for this holder give up together, instead of each in turn.
             self._windows.pop(holder, None)
             raise
@@ -238,7 +238,7 @@ class InlinePartServer:
                 if any(offset + size > blob_bytes for offset, size in request.ranges):
                     return b""
                 return b"".join(file.read_at(offset, size) for offset, size in request.ranges)
-        except (GossipcacheError, OSError):
+        except GossipcacheError, OSError:
             self.metrics.piece_read_errors.inc()
             return b""
 
@@ -253,6 +253,6 @@ class InlinePartServer:
                 if file.size() > MAX_INLINE_BLOB_BYTES:
                     return b""
                 return file.read_at(request.offset, MAX_INLINE_CONTENT_BYTES)
-        except (GossipcacheError, OSError):
+        except GossipcacheError, OSError:
             self.metrics.piece_read_errors.inc()
             return b""

@@ -44,7 +44,7 @@ async def migrate_local_tasks(
         if manifest.is_content_addressed:
             try:
                 store.verifier.verify_digest(manifest)
-            except (IntegrityError, OSError):
+            except IntegrityError, OSError:
                 return False
         return True
 

@@ -73,7 +73,7 @@ Epoch = Count
 """A succession of rings in which records are linearizable (see `dht.records.epoch`), or 0."""
 
 
-def split_into_messages(
+def split_into_messages[T](
     items: Iterable[T], get_size_bytes: Callable[[T], int] = lambda _item: 0
 ) -> Iterator[list[T]]:
     """Group `items` into batches that respect both `MAX_TASKS_PER_MESSAGE` and the size limit."""

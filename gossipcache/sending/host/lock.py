@@ -111,7 +111,7 @@ class OutputLock:
                 holder = msgspec.json.decode(file.read_at(0, MAX_TEXT_CHARS), type=LockHolder)
         except FileNotFoundError:
             return None
-        except (OSError, ValueError, msgspec.DecodeError):
+        except OSError, ValueError, msgspec.DecodeError:
             return LockHolder()
         if found.mode & (S_IWGRP | S_IWOTH) or not self._directory.is_own_uid(found.owner):
             return LockHolder(holder.sender)

@@ -8,16 +8,16 @@ set -- --quiet --only-binary :all: --requirement requirements.txt
 # install.sh reads this exit status.
 no_space=103
 
-is_usable='import sys, ensurepip; sys.exit(sys.version_info < (3, 11))'
+is_usable='import sys, ensurepip; sys.exit(sys.version_info < (3, 15))'
 if command -v uv; then
-    uv venv --no-project --allow-existing --python '>=3.11' .
+    uv venv --no-project --allow-existing --python '>=3.15' .
     install_packages() { uv pip install --python bin/python "$@"; }
 else
     # RHEL and Ubuntu keep `python3` old, and install later versions beside it. The newest is the
     # most likely to have wheels for our versions.
-    for python in python3.14 python3.13 python3.12 python3 python3.11 ''; do
+    for python in python3 python3.15 ''; do
         if [ -z "$python" ]; then
-            echo 'it has neither uv nor Python 3.11 or newer with venv'
+            echo 'it has neither uv nor Python 3.15 or newer with venv'
             exit 1
         fi
         "$python" -I -c "$is_usable" 2>/dev/null && break

@@ -234,7 +234,7 @@ class ParentConnection:
                 error = leaf_exceptions(refused)[0]
                 assert isinstance(error, _BlobRefusedError)
                 final_event = ParentRefused(self.node, error.refusal.code)
-            except* (ProtocolError, IntegrityError):
+            except* ProtocolError, IntegrityError:
                 final_event = ParentLost(self.node, cause="hostile")
             if not self._scope.cancel_called:
                 self.emit(final_event)
@@ -277,7 +277,7 @@ class ParentConnection:
     ) -> None:
         try:
             channel = await self.transport.open_channel(self.node)
-        except (NodeUnreachable, TimedOut):
+        except NodeUnreachable, TimedOut:
             if slot == 0:
                 raise
             return  # Additional connections are optional.

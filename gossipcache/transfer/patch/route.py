@@ -54,7 +54,7 @@ def open_chain(store: Store, signed: SignedManifest, files: ExitStack) -> PatchC
         return None
     try:
         base, patches = open_blob(route.base), [open_blob(item.blob_id) for item in route.patches]
-    except (GossipcacheError, OSError):
+    except GossipcacheError, OSError:
         return None
     from gossipcache.transfer.patch.decoder import PatchChain
 

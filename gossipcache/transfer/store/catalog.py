@@ -20,7 +20,7 @@ from contextlib import contextmanager
 from functools import lru_cache
 from itertools import islice
 from pathlib import PurePath
-from typing import Final, Literal, TypeVar
+from typing import Final, Literal
 
 import msgspec
 from msgspec.structs import replace
@@ -45,7 +45,6 @@ best_effort  Sync it. If the disk fails, apply it anyway and write it later.
 lazy         Like `best_effort`, without the sync.
 """
 
-_K = TypeVar("_K")
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_blob = lru_cache(32)(msgspec.msgpack.Decoder(Blob).decode)
@@ -479,7 +478,7 @@ class WritableCatalog(Catalog):
         try:
             if changes or sync:
                 self._journal.write((self._deferred | changes).items(), sync)
-        except (NoSpace, OSError):
+        except NoSpace, OSError:
             if durability == "required":
                 raise
             self._deferred |= changes
@@ -586,7 +585,7 @@ def _get_expiry_bucket(references: Iterable[Reference]) -> int | None:
     return min(times) // 60 * 60 if times else None
 
 
-def _set_member(members: dict[_K, None], key: _K, is_member: bool) -> None:
+def _set_member[K](members: dict[K, None], key: K, is_member: bool) -> None:
     if is_member:
         members[key] = None
     else:

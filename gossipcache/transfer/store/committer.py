@@ -193,7 +193,7 @@ class Committer:
         try:
             with self.catalog.sync_externally() as journal_path:
                 self.files.sync(blobs, journal_path, skipped=durable)
-        except (NoSpace, OSError):
+        except NoSpace, OSError:
             with self.catalog.lock:
                 for blob in blobs:
                     self.catalog.update_blob(blob, "lazy", state="partial")
@@ -242,7 +242,7 @@ class Committer:
             self.reader.load_tree(blob.blob_id)
             with closing(self.reader.open(blob.blob_id)) as file:
                 _verify_unshared(file, blob, new)
-        except (IntegrityError, OSError):
+        except IntegrityError, OSError:
             return False
         return True
 

@@ -15,7 +15,6 @@ from sim.cluster.machine import NodeInstance, NodeKilled
 from sim.faults import Fault
 from sim.kernel.event_heap import Timer
 
-C = TypeVar("C")
 F = TypeVar("F", bound=Fault)
 HitCounter = Callable[[], int]
 """Returns the number of times a fault has taken effect so far."""
@@ -37,7 +36,7 @@ class Injection:
         """Whether any part of the fault has yet to be undone."""
         return any(timer.is_pending for timer, _ in self._undo_timers)
 
-    def add_temporary_condition(
+    def add_temporary_condition[C](
         self,
         conditions: list[C],
         condition: C,
@@ -87,7 +86,7 @@ class Injection:
         return frozenset(machines[name].ip for name in names if name in machines)
 
 
-def fault_handler(kind: type[F]) -> Callable[[FaultHandler[F]], FaultHandler[F]]:
+def fault_handler[F: Fault](kind: type[F]) -> Callable[[FaultHandler[F]], FaultHandler[F]]:
     """Register the decorated function as the handler for faults of type `kind`."""
 
     def register(function: FaultHandler[F]) -> FaultHandler[F]:
@@ -112,7 +111,7 @@ async def apply_fault(injection: Injection, fault: Fault) -> HitCounter:
         return await _HANDLERS[type(fault)](injection, fault)
     except EncodeError:
         raise
-    except (NodeKilled, GossipcacheError):
+    except NodeKilled, GossipcacheError:
         return no_hits  # Another fault killed or disconnected the target first.
 
 

@@ -223,7 +223,7 @@ async def _send_slowly(
                 for at in range(len(_SLOW_LORIS_REQUEST)):
                     await stream.send_all(_SLOW_LORIS_REQUEST[at : at + 1])
                     await trio.sleep(1.0)
-            except (trio.BrokenResourceError, trio.ClosedResourceError):
+            except trio.BrokenResourceError, trio.ClosedResourceError:
                 disconnects.append(1)
 
 

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
-from typing import TypeVar
 
 from sim.cluster.cluster import SimCluster
 from sim.harness.chaos import replace_workload
-
-T = TypeVar("T")
 
 _MAX_DOWN_FRACTION = 1 / 3
 _BUSY_NODE_PROBABILITY = 0.7
@@ -50,7 +47,7 @@ class FaultPicker:
         """Return a random integer between `low` and `high`, inclusive."""
         return self._rng.randint(low, high)
 
-    def shuffled(self, items: Sequence[T]) -> list[T]:
+    def shuffled[T](self, items: Sequence[T]) -> list[T]:
         """Return a shuffled copy of `items`."""
         return self._rng.sample(items, len(items))
 

@@ -101,7 +101,7 @@ class Workload:
         try:
             await operation(name)
             self.succeeded += 1
-        except (GossipcacheError, NodeKilled, OSError):
+        except GossipcacheError, NodeKilled, OSError:
             self.failed += 1
 
     async def _import_new_task(self, name: str) -> None:

@@ -61,7 +61,7 @@ class ShrinkCase:
         return ShrinkCase(nodes, tuple(faults))
 
 
-_Search = Generator[ShrinkCase, bool, None]
+_Search = Generator[ShrinkCase, bool]
 
 
 class Shrinker:

@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Generic, TypeVar
 
 import trio
 from blake3 import blake3
@@ -19,8 +18,6 @@ from sim.cluster.client import SimNode
 from sim.cluster.cluster import SimCluster
 from sim.cluster.invariants.causality import CausalHistory, Write
 from sim.cluster.machine import NodeKilled
-
-R = TypeVar("R")
 
 FILE_BYTES = 100
 PATIENCE_S = 40.0
@@ -34,7 +31,7 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass
-class _Outcome(Generic[R]):
+class _Outcome[R]:
     result: R | None = None
     error: Exception | None = None
     epoch: int = 0
@@ -154,7 +151,7 @@ class RecordedClient:
 
     # Recording
 
-    async def _run(
+    async def _run[R](
         self, machine: str, command: str, work: Callable[[], Awaitable[R]]
     ) -> _Outcome[R]:
         records = self._cluster.node(machine).services.records

@@ -7,7 +7,6 @@ from collections.abc import Callable
 from copy import deepcopy
 from dataclasses import replace
 from pathlib import PurePath
-from typing import TypeVar
 from unittest.mock import patch
 
 import pytest
@@ -24,11 +23,9 @@ from tests.dht.records.harness import open_cluster
 from tests.fakes.env import InlineWorkers, fake_env
 from tests.fakes.identities import node_id
 
-R = TypeVar("R")
-
 
 class SlowWorkers(InlineWorkers):
-    async def run(self, work: Callable[[], R]) -> R:
+    async def run[R](self, work: Callable[[], R]) -> R:
         """Run `work` after a one-second delay."""
         await trio.sleep(1.0)
         return work()

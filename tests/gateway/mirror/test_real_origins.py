@@ -153,7 +153,7 @@ def run_seaweedfs(directory: Path) -> Iterator[int]:
     with run_server(
         ports[0], "weed", "server", f"-dir={directory}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1",
         "-s3", f"-s3.config={directory}/s3.json", "-s3.port.iceberg=0", "-master.telemetry=false",
-        "-master.volumeSizeLimitMB=1024", *map("-{}={}".format, names, ports),
+        "-master.volumeSizeLimitMB=1024", *map("-{}={}".format, names, ports, strict=True),
     ):  # fmt: skip
         yield ports[0]
 

@@ -37,7 +37,7 @@ def test_fuzz_message_resigns_modified_statements() -> None:
             update = decode(changed, PolicyUpdate)
             found = {verify(value, MEMBER_DOMAIN) for value in (update.signing_keys, update.policy)}
             signed += found != {payload}
-        except (IntegrityError, ProtocolError):
+        except IntegrityError, ProtocolError:
             refused += 1
     assert signed > 50
     assert refused > 10

@@ -3,7 +3,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, closing
 from pathlib import PurePath
-from typing import TypeVar
 
 import pytest
 import trio
@@ -30,7 +29,6 @@ from tests.fakes.manifests import (
 )
 from tests.transfer.swarm_nodes import FakeSwarm, SwarmNode
 
-T = TypeVar("T")
 CONTENT = random_content(20 * PIECE + 1)
 SIGNED = manifest_for(CONTENT)
 BLOB = SIGNED.blob_id
@@ -178,7 +176,7 @@ class BlockedSync:
         workers = bench.child.downloader.env.workers
         run = workers.run
 
-        async def slow(work: Callable[[], T]) -> T:
+        async def slow[T](work: Callable[[], T]) -> T:
             if getattr(work, "__name__", "") == "_sync":
                 self.started.set()
                 await self._released.wait()

@@ -31,7 +31,7 @@ from gossipcache.errors import NoSpace
 from gossipcache.model.results import ExportResult, ResolveResult
 from gossipcache.requests import ExportRequest
 from gossipcache.system.disk import OsDisk
-from gossipcache.system.paths import is_dir, walk_readable
+from gossipcache.system.paths import is_dir
 from gossipcache.system.thread_call import ThreadCall
 
 if TYPE_CHECKING:
@@ -113,7 +113,7 @@ def _import_writers(*, is_directory: bool) -> None:
 def _measure_existing_bytes(path: PurePath) -> int:
     """Return the total size of the file at `path`, or of those below it."""
     total_bytes = 0
-    for file in walk_readable(Path(path)):
+    for file in (Path(path), *Path(path).rglob("*")):
         with suppress(OSError):
             total_bytes += file.lstat().st_size
     return total_bytes

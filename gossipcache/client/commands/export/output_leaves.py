@@ -24,7 +24,6 @@ from gossipcache.protocol.listing import FileEntry
 from gossipcache.protocol.outline import Outline
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.filesystem import DiskFile, decode_path
-from gossipcache.system.paths import walk_readable
 
 MAX_SEARCHED_FILES = 1_000_000
 """The output may be a directory such as a home, of which the content is only a small part."""
@@ -171,4 +170,7 @@ def _open_source(path: Path) -> DiskFile:
 
 def _walk_files(paths: Iterable[Path]) -> Iterator[Path]:
     for path in paths:
-        yield from [path] if path.is_symlink() else walk_readable(path)
+        yield path
+        if not path.is_symlink():
+            for parent, _, names in path.walk():
+                yield from (parent / name for name in names)

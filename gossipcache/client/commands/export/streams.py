@@ -119,7 +119,7 @@ def _copy_stream(stream: ContentStream, file: BinaryIO, deadline: Deadline) -> C
             file.write(part)
             has_expired_in_write |= had_time and deadline.remaining_s <= 0
         return stream.finish()
-    except (NodeUnreachable, TimedOut):
+    except NodeUnreachable, TimedOut:
         if has_expired_in_write:  # The node gave up while we could not read from it.
             deadline.check("write the output, which is read too slowly")
         raise

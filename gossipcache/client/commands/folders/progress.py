@@ -6,13 +6,11 @@ from collections.abc import Callable
 from contextlib import closing
 from contextvars import copy_context
 from threading import Event, Lock
-from typing import TypeVar
 
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.model.results import ClusterEntry, Progress, ProgressCallback
 from gossipcache.system.thread_call import ThreadCall
 
-R = TypeVar("R")
 REPORT_INTERVAL_S = 0.1
 
 
@@ -38,7 +36,7 @@ class FolderProgress:
     def finish(self, entry: ClusterEntry) -> None:
         self.update(entry, Progress(self._phase, entry.size, entry.size))
 
-    def run(
+    def run[R](
         self, client: ControlClient, work: Callable[[], R], on_progress: ProgressCallback | None
     ) -> R:
         """Return the result of `work`. If `on_progress` raises, the calls of `client` are aborted.

@@ -257,7 +257,7 @@ def _choose_large_files(tree: ScannedTree) -> list[bytes]:
     return [entry.path for entry in files if entry in largest]
 
 
-def _read_ahead(parts: Iterator[Buffer]) -> Generator[Buffer, None, None]:
+def _read_ahead(parts: Iterator[Buffer]) -> Generator[Buffer]:
     """Yield `parts`, producing the next one in a thread while the caller sends the current one."""
     part = next(parts, None)
     while part is not None:
