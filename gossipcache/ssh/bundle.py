@@ -49,14 +49,14 @@ _HOST_MODULES = (
 """What a host of `send` imports."""
 _PACKAGE = Path(__file__).parent.parent
 _GZIP_MEMBER_BYTES = 4 * 2**20
+_GZIP_LEVEL = 4
+"""The archive is packed once, but uploaded to every host."""
 _UNUSED_PATH = re.compile(
     r"(^|/)(tests?|_tests|__pycache__|site-packages|dist-packages|config-3[^/]*|ensurepip|idlelib"
-    r"|lib2to3|pydoc_data|tkinter|turtledemo|distutils|pygments|markdown_it)(/|$)"
-    r"|\.(pyi|a|h)$|^\.\./|^sitecustomize"
-    r"|^lib-dynload/(_test|_tkinter|_sqlite|_curses|_g?dbm|readline|nis|_codecs_)"
+    r"|profiling|pydoc_data|tkinter|turtledemo|pygments|markdown_it)(/|$)"
+    r"|\.(pyi|a|h)$|^\.\./|^sitecustomize|^numpy/(f2py|fft|random)/"
+    r"|^lib-dynload/(_test|_tkinter|_sqlite|_curses|_g?dbm|readline|_remote_debugging|_codecs_)"
 )
-_LAZY_NUMPY_PATH = re.compile(r"numpy/(f2py|fft|random)/")
-"""We use none of these packages, but NumPy 1 imports them at its start."""
 _NUMPY_PREFIX = "packages/numpy"
 _UNCHECKED_PYC_HEADER = importlib.util.MAGIC_NUMBER + struct.pack("<IQ", 1, 0)
 """Nobody edits a copy, so Python need not compare its bytecode with the source (PEP 552)."""
@@ -83,6 +83,7 @@ build-backend = "hatchling.build"
 [project]
 name = "gossipcache"
 version = "{version}"
+requires-python = ">=3.15"
 dependencies = {dependencies}
 entry-points."fsspec.specs".gossipcache = "gossipcache.client.fsspec:CacheFileSystem"
 """
@@ -200,10 +201,7 @@ def _list_dependency_files() -> dict[str, Path]:
     """Return the files of our dependencies that we use, by their names in the archive."""
     paths = {}
     for distribution in _list_dependencies():
-        is_numpy_lazy = distribution.name == "numpy" and not distribution.version.startswith("1.")
         for path in distribution.files or ():
-            if is_numpy_lazy and _LAZY_NUMPY_PATH.match(str(path)):
-                continue
             if not _UNUSED_PATH.search(str(path)):
                 paths[f"packages/{path}"] = Path(str(path.locate()))
     return paths
@@ -363,4 +361,4 @@ def _pack(files: Mapping[str, bytes], sizes_name: str = RUNTIME_SIZES) -> bytes:
     view, size = buffer.getbuffer(), _GZIP_MEMBER_BYTES
     members = (view[start : start + size] for start in range(0, len(view), size))
     with ThreadPoolExecutor(os.cpu_count()) as executor:
-        return b"".join(executor.map(partial(gzip.compress, compresslevel=1), members))
+        return b"".join(executor.map(partial(gzip.compress, compresslevel=_GZIP_LEVEL), members))
