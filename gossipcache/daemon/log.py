@@ -257,6 +257,8 @@ def configure_logging(
     Pass the descriptor's `path` to enable rotation.
     """
     formatter = JsonFormatter() if log_format == "json" else HumanFormatter()
+    # The first traceback imports modules, which fails once the process has run out of descriptors.
+    formatter.formatException((OSError, OSError(), None))
     logger = logging.getLogger("gossipcache")
     logger.handlers[:] = [_RateLimitingHandler(descriptor, formatter, path)]
     logger.setLevel(level.upper())
