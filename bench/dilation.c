@@ -129,6 +129,13 @@ int poll(struct pollfd *fds, nfds_t count, int timeout_ms) {
     return next(fds, count, stretch_timeout_ms(timeout_ms));
 }
 
+int ppoll(struct pollfd *fds, nfds_t count, const struct timespec *timeout, const sigset_t *mask) {
+    DECLARE_NEXT(ppoll);
+    if (timeout == NULL) return next(fds, count, NULL, mask);
+    struct timespec real = stretch_duration(timeout);
+    return next(fds, count, &real, mask);
+}
+
 int sem_clockwait(sem_t *semaphore, clockid_t clock, const struct timespec *deadline) {
     DECLARE_NEXT(sem_clockwait);
     struct timespec real = to_real_deadline(clock, deadline);
