@@ -12,6 +12,7 @@ import pytest
 
 from gossipcache.errors import Conflict, NoSpace, NotPermitted, PartialFailure, UsageError
 from gossipcache.testing import cluster
+from tests.e2e.cluster import wait_until
 from tests.fakes.permissions import run_unprivileged
 
 pytestmark = pytest.mark.slow
@@ -112,7 +113,12 @@ def test_second_run_adds_copies_and_restores_lost_file(importer, pair, tmp_path)
     importer.import_file(tmp_path / "data", spread=True)
     assert [entry.copies for entry in importer.list("data/")] == [1] * 6
     assert importer.import_file(tmp_path / "data", spread=True, copies=2).copies == 2
-    assert [entry.copies for entry in importer.list("data/")] == [2] * 6
+    for node in pair:
+        assert [entry.complete for entry in node.list("data/", local=True)] == [True] * 6
+    wait_until(
+        lambda: [entry.copies for entry in importer.list("data/")] == [2] * 6,
+        "the copies are announced",
+    )
 
 
 def test_second_run_without_ttl_keeps_the_files_for_good(importer, tmp_path):
