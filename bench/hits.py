@@ -153,7 +153,9 @@ def _start_cluster(directory: Path, checkout: Path, stack: ExitStack) -> Contend
         nodes.append(stack.enter_context(run_node(directory / name, "127.0.0.1:0", options, enter)))
     wait_for_members(nodes)
     arguments = [f"http://{gateway}/s3", str(nodes[1].home), str(holder.home)]
-    client = stack.enter_context(_run_client([*enter, sys.executable, str(_CLIENT), *arguments]))
+    client = stack.enter_context(
+        _run_client([*enter, sys.executable, "-P", str(_CLIENT), *arguments])
+    )
     return Contender(client, [node.process for node in nodes])
 
 
@@ -161,7 +163,7 @@ def _start_peer(directory: Path, stack: ExitStack) -> Contender:
     if shutil.which("weed") is None:
         raise RuntimeError("cannot compare with SeaweedFS: `weed` is not on the PATH")
     server, port = stack.enter_context(run_seaweedfs(directory, BUCKET))
-    command = [sys.executable, str(_CLIENT), f"http://127.0.0.1:{port}"]
+    command = [sys.executable, "-P", str(_CLIENT), f"http://127.0.0.1:{port}"]
     return Contender(stack.enter_context(_run_client(command)), [server], is_peer=True)
 
 

@@ -119,7 +119,9 @@ class _Swarm:
             clients = []
             for reader in readers:
                 arguments = self._build_client_arguments(part, reader, content)
-                client = Process([*reader.enter, sys.executable, str(_CLIENT_SCRIPT), *arguments])
+                client = Process(
+                    [*reader.enter, sys.executable, "-P", str(_CLIENT_SCRIPT), *arguments]
+                )
                 stack.callback(client.stop)
                 clients.append(client)
             for client in clients:
