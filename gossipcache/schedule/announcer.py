@@ -264,9 +264,7 @@ class Announcer:
         held = self._local_tasks.get(task_id)
         if held is None:
             return not any(
-                task_id in queue.ready or queue.announced.get(task_id) is not None
-                for queue in self._queues.values()
-                if queue.failures == 0
+                queue.has_sent(task_id) for queue in self._queues.values() if queue.failures == 0
             )
         is_announced = False
         for replica in self._replicas[task_id]:
@@ -440,6 +438,13 @@ class AnnounceQueue:
             if self.due_at.get(task_id) == at:
                 del self.due_at[task_id]
                 self.ready[task_id] = None
+
+    def has_sent(self, task_id: TaskId) -> bool:
+        """Return whether the replica has an announcement of the task, or is receiving one."""
+        if self.announced.get(task_id) is not None:
+            return True
+        batch = self.in_flight
+        return isinstance(batch, AnnounceBatch) and task_id in (held.task_id for held in batch.held)
 
     def finish_request(self, message: AnnounceBatch | HeartbeatRequest) -> bool:
         """Clear the in-flight request. Return False if `message` is not the one in flight."""

@@ -541,3 +541,24 @@ def test_batched_download_is_announced_at_once_when_somebody_waits() -> None:
     harness.announcer.expedite([last])
     harness.advance(0)
     assert harness.announcer.is_update_delivered(last)
+
+
+def test_withdrawal_needs_no_request_when_download_was_never_announced():
+    harness, last = AnnouncerHarness(), TaskId((19).to_bytes(32))
+    announce_small_copies(harness, 20)
+    harness.announcer.withdraw(last)
+    assert harness.announcer.is_update_delivered(last)
+
+
+def test_withdrawal_is_awaited_when_announcement_is_in_flight():
+    harness, last = AnnouncerHarness(), TaskId((19).to_bytes(32))
+    announce_small_copies(harness, 20)
+    harness.announcer.expedite([last])
+    in_flight = harness.advance(0, acknowledge=False)
+    harness.announcer.withdraw(last)
+    assert not harness.announcer.is_update_delivered(last)
+    for sent in in_flight:
+        harness.acknowledge(sent)
+    assert not harness.announcer.is_update_delivered(last)
+    harness.advance(0)
+    assert harness.announcer.is_update_delivered(last)
