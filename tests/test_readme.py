@@ -183,6 +183,14 @@ def test_comparison_quotes_recorded_benchmarks() -> None:
     assert [(rsync, ours) for rsync, ours in rows if f"| {ours} | {rsync} |" not in RESULTS] == []
 
 
+def test_cost_of_a_call_quotes_recorded_benchmarks():
+    (sentence,) = (line for line in README.splitlines() if "SeaweedFS" in line)
+    ratios = re.findall(r"\d+\.\d+", sentence)
+    assert ratios
+    section = RESULTS.partition("## The cost of a call")[2].partition("\n## ")[0]
+    assert set(ratios) <= set(re.findall(r"\d+\.\d+", section))
+
+
 def test_chart_shows_recorded_benchmarks() -> None:
     chart = ElementTree.parse(ROOT / "docs/images/broadcast.svg")
     _title, *labels = (text.text for text in chart.iterfind("{*}text"))
