@@ -7,6 +7,7 @@ written in Python, and fetch blocks of a fixed size from whichever version is cu
 from __future__ import annotations
 
 import io
+from functools import partial
 from typing import TYPE_CHECKING, Any, SupportsIndex
 
 from fsspec.caching import BaseCache, MMapCache
@@ -16,6 +17,7 @@ from gossipcache.client.fsspec.errors import translate_errors
 from gossipcache.client.fsspec.listing import FileInfo
 from gossipcache.client.fsspec.mixed_reads import FooterCheckingReader, ParquetFooters
 from gossipcache.client.fsspec.paths import join_tag, split_tag
+from gossipcache.client.fsspec.shared_position import SharedPosition
 from gossipcache.client.library.file import READ_BUFFER_BYTES, EntryFile
 
 if TYPE_CHECKING:
@@ -68,6 +70,7 @@ class FileReader(FooterCheckingReader):
         self.blocksize = AbstractBufferedFile.DEFAULT_BLOCK_SIZE if is_default else block_size
         """The size of the blocks that `blockcache::` stores. Other reads choose their own."""
         self._last_position = 0
+        self._position = SharedPosition()
         super().__init__(file, join_tag(name, tag), tag, footers, may_reuse_footer=may_reuse_footer)
 
     def __repr__(self) -> str:
@@ -93,6 +96,13 @@ class FileReader(FooterCheckingReader):
 
     def info(self) -> FileInfo:
         return self.details
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET, /) -> int:
+        return self._position.seek(partial(super().seek, offset, whence))
+
+    def read(self, size: int | None = -1, /) -> bytes:
+        with self._position.restore(super().seek):
+            return super().read(size)
 
     def readuntil(self, char: bytes = b"\n", blocks: int | None = None) -> bytes:
         """Read up to and including `char`, or to the end. `blocks` is the size of each read."""
