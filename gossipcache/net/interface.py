@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Literal, Protocol, TypeVar
+from typing import Literal, Protocol
 
 from gossipcache.auth.credentials import Credentials
 from gossipcache.auth.trust import NodeClaims
@@ -19,7 +19,6 @@ from gossipcache.system.env import ByteStream
 from gossipcache.system.filesystem import DiskFile
 
 Side = Literal["dialler", "acceptor"]
-M = TypeVar("M", bound=Message)
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +73,7 @@ class TransportSecurity(Protocol):
         """
 
 
-MessageHandler = Callable[[Peer, M], Awaitable[Message | None]]
+type MessageHandler[M: Message] = Callable[[Peer, M], Awaitable[Message | None]]
 """A handler that returns the response to a request, or None for a notification.
 
 A `GossipcacheError` raised by a request handler is re-raised on the calling node.

@@ -7,7 +7,7 @@ hand, so a handler must do nothing if its target is stopped or does not exist.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from gossipcache.errors import EncodeError, GossipcacheError
 from sim.cluster.cluster import SimCluster
@@ -15,10 +15,9 @@ from sim.cluster.machine import NodeInstance, NodeKilled
 from sim.faults import Fault
 from sim.kernel.event_heap import Timer
 
-F = TypeVar("F", bound=Fault)
 HitCounter = Callable[[], int]
 """Returns the number of times a fault has taken effect so far."""
-FaultHandler = Callable[["Injection", F], Awaitable[HitCounter]]
+type FaultHandler[F: Fault] = Callable[[Injection, F], Awaitable[HitCounter]]
 
 _HANDLERS: dict[type[Fault], FaultHandler[Any]] = {}
 
