@@ -163,6 +163,18 @@ class TaskListPage:
 
 
 @dataclass
+class _Pages:
+    """The schedulers' responses to one request for a page."""
+
+    responses: dict[NodeId, ListTasksResponse] = field(default_factory=dict)
+    is_complete: bool = False
+    """Whether they included every write when the last one arrived.
+
+    A later ring says nothing about these responses, so the question is not asked again.
+    """
+
+
+@dataclass
 class _StaleRecord:
     """The outcome of a write whose manifest has to be signed again, for `record`."""
 
@@ -459,11 +471,12 @@ class RecordClient:
             with trio.move_on_after(INITIAL_SYNC_TIMEOUT_S):
                 await self.local_replica.wait_synced()
         schedulers = self.directory.ring().members or tuple(self.directory.schedulers())
-        responses = await self._fetch_pages_once_loaded(
+        pages = await self._fetch_pages_once_loaded(
             schedulers, ListTasksRequest(prefix=prefix, after=after)
         )
+        responses = pages.responses
         missing = tuple(node for node in schedulers if node not in responses)
-        unresponsive = () if self._are_pages_complete(schedulers, responses) else missing
+        unresponsive = () if pages.is_complete else missing
         is_degraded = any(response.is_degraded for response in responses.values())
         if is_degraded and not self.local_replica.has_every_write:
             offline = {node for response in responses.values() for node in response.offline}
@@ -497,12 +510,12 @@ class RecordClient:
 
     async def _fetch_pages_once_loaded(
         self, schedulers: Sequence[NodeId], message: ListTasksRequest
-    ) -> dict[NodeId, ListTasksResponse]:
+    ) -> _Pages:
         while True:
             was_loading = self.local_replica.is_loading
-            responses = await self._fetch_pages_from_schedulers(schedulers, message)
-            if responses:
-                return responses
+            pages = await self._fetch_pages_from_schedulers(schedulers, message)
+            if pages.responses:
+                return pages
             if not was_loading:
                 raise TimedOut(
                     "cannot list files: no scheduler responded",
@@ -512,13 +525,13 @@ class RecordClient:
 
     async def _fetch_pages_from_schedulers(
         self, schedulers: Sequence[NodeId], message: ListTasksRequest
-    ) -> dict[NodeId, ListTasksResponse]:
+    ) -> _Pages:
         """Request a page from every scheduler.
 
         Returns once the pages are complete, or the timeout expires.
         """
         after = message.after
-        responses: dict[NodeId, ListTasksResponse] = {}
+        pages = _Pages()
         refusals: list[NotPermitted] = []
 
         async def fetch_page(node: NodeId) -> None:
@@ -538,18 +551,19 @@ class RecordClient:
                 break
             if after is not None and response.until is not None and response.until <= after:
                 return  # A cursor that does not advance would make the listing loop forever.
-            responses[node] = response
-            is_complete = self._are_pages_complete(schedulers, responses)
-            if is_complete and not any(item.is_degraded for item in responses.values()):
+            pages.responses[node] = response
+            pages.is_complete = self._are_pages_complete(schedulers, pages.responses)
+            is_degraded = any(item.is_degraded for item in pages.responses.values())
+            if pages.is_complete and not is_degraded:
                 nursery.cancel_scope.cancel()
 
         with trio.move_on_after(self.short_timeout_s):
             async with trio.open_nursery() as nursery:
                 for node in schedulers:
                     nursery.start_soon(fetch_page, node)
-        if refusals and not responses:
+        if refusals and not pages.responses:
             raise refusals[0]
-        return responses
+        return pages
 
     # Writing
 

@@ -219,6 +219,22 @@ async def test_listing_waits_for_starting_scheduler(autojump_clock: MockClock) -
         assert await list_cids(peer) == ["a", "b"]
 
 
+async def test_listing_is_complete_while_second_scheduler_joins(autojump_clock: MockClock) -> None:
+    async def check_listing():
+        assert await list_cids(first) == ["a"]
+
+    async with open_cluster(1) as cluster, trio.open_nursery() as nursery:
+        (first,) = cluster.nodes
+        await publish(cluster, "a")
+        second = cluster.add()
+        # The ring changes within a few steps of the event loop, so a listing starts at each step.
+        while second.node_id not in first.server.ring.members:
+            for _ in range(50):
+                nursery.start_soon(check_listing)
+                await trio.lowlevel.checkpoint()
+            autojump_clock.jump(0.1)
+
+
 async def test_listing_waits_for_slow_journal_load(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
