@@ -24,6 +24,7 @@ from gossipcache.net.interface import Peer, RpcTransport
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.schedule import (
     MIN_COPIES_LIMIT,
+    AllHoldersRequest,
     AnnounceBatch,
     AnnouncedTask,
     AnnounceResponse,
@@ -250,9 +251,33 @@ class SchedulerClient:
     ) -> dict[TaskId, list[NodeId]]:
         """Return the nodes that have a copy of each task, sorted by ID.
 
+        Long lists are truncated, but keep the publisher. Tasks for which no replica responded are
+        omitted. For `only_counted`, see `CopiesRequest`.
+        """
+        rows = await self._query_in_batches(
+            task_ids, lambda batch: CopiesRequest(task_ids=batch, only_counted=only_counted)
+        )
+        return {task_id: self._merge_copies(rows[task_id]) for task_id in rows}
+
+    async def find_all_holders(self, task_ids: Iterable[TaskId]) -> dict[TaskId, list[NodeId]]:
+        """Return the nodes that have pieces of each task, online or not, sorted by ID.
+
+        Tasks for which no replica responded are omitted. An older replica refuses the request.
+        """
+        rows = await self._query_in_batches(
+            task_ids, lambda batch: AllHoldersRequest(task_ids=batch)
+        )
+        return {task_id: sorted(set().union(*rows[task_id])) for task_id in rows}
+
+    async def _query_in_batches(
+        self,
+        task_ids: Iterable[TaskId],
+        build_request: Callable[[tuple[TaskId, ...]], CopiesRequest | AllHoldersRequest],
+    ) -> dict[TaskId, list[tuple[NodeId, ...]]]:
+        """Return each task's row from every replica that has sent one.
+
         All live replicas are queried concurrently, one batch at a time, until each is done or
-        fails. Long lists are truncated, but keep the publisher. Tasks for which no replica
-        responded are omitted. For `only_counted`, see `CopiesRequest`.
+        fails.
         """
         replicas = {task_id: self._get_replicas(task_id) for task_id in task_ids}
         rows: dict[TaskId, list[tuple[NodeId, ...]]] = {}
@@ -266,10 +291,9 @@ class SchedulerClient:
         async def query_replica(replica: NodeId, remaining: list[TaskId]) -> None:
             while remaining:
                 batch = tuple(remaining[:QUERY_BATCH_SIZE])
-                request = CopiesRequest(task_ids=batch, only_counted=only_counted)
                 try:
                     response = await self.transport.request(
-                        replica, request, CopiesResponse, RPC_TIMEOUT_S
+                        replica, build_request(batch), CopiesResponse, RPC_TIMEOUT_S
                     )
                 except GossipcacheError:
                     return
@@ -287,9 +311,7 @@ class SchedulerClient:
         async with trio.open_nursery() as nursery:
             for replica, assigned in self._group_by_live_replica(replicas).items():
                 nursery.start_soon(query_replica, replica, assigned)
-        return {
-            task_id: self._merge_copies(rows[task_id]) for task_id in replicas if task_id in rows
-        }
+        return {task_id: rows[task_id] for task_id in replicas if task_id in rows}
 
     def _group_by_live_replica(
         self, replicas: Mapping[TaskId, Sequence[NodeId]]

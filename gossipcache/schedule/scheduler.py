@@ -11,7 +11,7 @@ from __future__ import annotations
 import heapq
 import random
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import islice
 from math import inf
@@ -168,12 +168,9 @@ class Scheduler:
 
     def find_copies(self, message: CopiesRequest) -> CopiesResponse:
         """Return the copies of as many of the requested tasks as fit in one response."""
-        rows = (
+        return build_copies_response(
             self._rank_copies(task_id, only_counted=message.only_counted)
             for task_id in message.task_ids
-        )
-        return CopiesResponse(
-            copies=take_response_page(rows, lambda row: 3 + ENCODED_ID_BYTES * len(row or ()))
         )
 
     def _rank_copies(self, task_id: TaskId, *, only_counted: bool) -> tuple[NodeId, ...] | None:
@@ -609,3 +606,10 @@ class SessionTable:
         pieces = sign * (child.piece_count + SESSION_OVERHEAD_PIECES)
         self._total_pieces += pieces
         self._pieces_by_peer[child.node_id] += pieces
+
+
+def build_copies_response(rows: Iterable[tuple[NodeId, ...] | None]) -> CopiesResponse:
+    """Return a response with as many of the leading rows as fit."""
+    return CopiesResponse(
+        copies=take_response_page(rows, lambda row: 3 + ENCODED_ID_BYTES * len(row or ()))
+    )

@@ -149,6 +149,11 @@ class SchedulerServer:
         names = (TaskName(item.manifest.cid, item.manifest.tag) for item in found if item)
         return NameSample(len(task_ids), tuple(names))
 
+    def list_online_holders(self, task_id: TaskId) -> list[NodeId] | None:
+        """Return the live nodes that have pieces of the task, or None if we are not its replica."""
+        found = self._scheduler.find_holders(task_id)
+        return None if found.replicas else [holder.node_id for holder in found.holders]
+
     def list_offline_holders(self, task_id: TaskId) -> tuple[NodeId, ...]:
         """Return the nodes that had a complete copy of the task when they went offline."""
         return self._scheduler.holders.list_offline_holders(task_id)

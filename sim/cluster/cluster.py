@@ -23,7 +23,14 @@ from gossipcache.model.results import (
     StatResult,
 )
 from gossipcache.protocol.manifest import SignedManifest
-from gossipcache.requests import CopyRequest, DeleteRequest, ExportRequest, ImportRequest, TaskQuery
+from gossipcache.requests import (
+    DELETE_TIMEOUT_S,
+    CopyRequest,
+    DeleteRequest,
+    ExportRequest,
+    ImportRequest,
+    TaskQuery,
+)
 from gossipcache.system.work_queue import Job
 from gossipcache.transfer.store.rows import Blob
 from sim.cluster.client import SimNode
@@ -382,6 +389,28 @@ class SimCluster(Fleet):
         confirmed = {self.name_of(node) for node in dropped if keys[node] == 1}
         self.oracle.acknowledge_delete((cid, ""), delete, confirmed)
         return result
+
+    async def delete_folder(self, name: str, prefix: str) -> dict[str, DeleteResult]:
+        """Delete one page of names in a batch, which waits for no holder. Raises any failure."""
+        listing = await self.run_on_node(name, lambda node: node.list_cluster_tasks(prefix, None))
+        requests = [
+            DeleteRequest(TaskQuery(entry.name), record_version=entry.version)
+            for entry in listing.entries
+        ]
+        deletes = [self.oracle.begin_delete((entry.name, "")) for entry in listing.entries]
+        with ExitStack() as stack:
+            for delete in deletes:
+                stack.enter_context(self.oracle.track_mutation(delete))
+            outcomes = await self.run_on_node(
+                name, lambda node: node.delete_many(requests, DELETE_TIMEOUT_S)
+            )
+        results = {}
+        for entry, delete, outcome in zip(listing.entries, deletes, outcomes, strict=True):
+            if isinstance(outcome, GossipcacheError):
+                raise outcome
+            self.oracle.acknowledge_delete((entry.name, ""), delete, set())
+            results[entry.name] = outcome
+        return results
 
     def _generate_content(self, cid: str, tag: str, size: int) -> bytes:
         return self.streams.create(f"content/{cid}/{tag}").randbytes(size)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import trio
 
 from gossipcache.errors import EntryNotFound, NotPermitted
+from gossipcache.node.copies.locator import ANNOUNCE_DELAY_S
 from sim.cluster.cluster import PIECE_BYTES, SimCluster
 from sim.cluster.invariants import final_checks
 from sim.faults import Kill, Partition, Restart
@@ -12,6 +13,8 @@ from sim.harness.scenario import ScenarioContext, scenario
 
 CID = "dataset.tar"
 FILE_BYTES = 40 * PIECE_BYTES + 5
+FOLDER = "run/"
+FOLDER_FILE_COUNT = 12
 
 
 @scenario("delete-partition", nodes=6)
@@ -53,6 +56,32 @@ async def delete_with_dead_holder(ctx: ScenarioContext) -> None:
         await _check_not_found(cluster, name)
     await cluster.import_content("n0", CID, FILE_BYTES)
     await cluster.export(dead, CID)
+
+
+@scenario("delete-folder-dead-holder", nodes=6)
+async def delete_folder_with_dead_holder(ctx: ScenarioContext) -> None:
+    """Delete names in one batch while a holder is down; every holder must be reported."""
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes)
+    dead, reader, deleter = cluster.streams.get("scenario").sample(cluster.running_names(), 3)
+    cids = [f"{FOLDER}{number}" for number in range(FOLDER_FILE_COUNT)]
+    for cid in cids:
+        await cluster.import_content(dead, cid, PIECE_BYTES, copies=1)
+        await cluster.export(reader, cid)
+    await trio.sleep(ANNOUNCE_DELAY_S)
+    await ctx.faults.inject(Kill(node=dead))
+    await trio.sleep(30.0)
+    for cid, result in (await cluster.delete_folder(deleter, FOLDER)).items():
+        holders = {copy.name for copy in result.copies}
+        if not holders >= {dead, reader}:
+            cluster.report_violation(f"the deletion of {cid} reports only {sorted(holders)}")
+    await ctx.faults.inject(Restart(node=dead))
+    await cluster.wait_converged(ctx.nodes)
+    await cluster.expect_eventually(
+        "both holders drop their copies",
+        lambda: not any(cluster.find_blob(name, cid) for name in (dead, reader) for cid in cids),
+        60.0,
+    )
 
 
 @scenario("import-again", nodes=3)

@@ -255,3 +255,16 @@ def test_spread_resumes_and_loses_nothing_when_a_machine_dies(tmp_path, victim):
         nodes[victim].start()
         assert nodes[0].import_file(tmp_path / "data", spread=True, copies=2).copies >= 2
         assert len(nodes[2].list("data/")) == len(files)
+
+
+def test_delete_prefix_frees_online_holders_and_names_the_dead_one(tmp_path):
+    files = make_dataset(tmp_path / "data", 30, 1000)
+    with cluster(3, QUOTA) as (first, second, dead):
+        first.import_file(tmp_path / "data", spread=True, copies=3)
+        dead_id = dead.status().node.id
+        # The schedulers learn of a copy soon after the import.
+        wait_until(lambda: all(entry.copies == 3 for entry in first.list("data/")), "3 copies")
+        dead.kill()
+        result = first.delete_prefix("data/")
+        assert (len(result.deleted), result.pending) == (len(files), (dead_id,))
+        assert not second.list("data/", local=True)

@@ -3,9 +3,15 @@
 import pytest
 import trio
 
-from gossipcache.model.results import ImportResult
+from gossipcache.model.results import DeleteResult, ImportResult
 from gossipcache.node.progress import ProgressTracker
-from gossipcache.requests import BatchPushRequest, CopyRequest, TaskQuery
+from gossipcache.requests import (
+    DELETE_TIMEOUT_S,
+    BatchPushRequest,
+    CopyRequest,
+    DeleteRequest,
+    TaskQuery,
+)
 from tests.node.harness import run_in_cluster
 from tests.node.test_write_costs import costs
 
@@ -25,8 +31,18 @@ async def push(node):
     assert [item.state for item in result.copies] == ["complete"]
 
 
+async def delete(node):
+    listing = await node.list_cluster_tasks("folder/", None)
+    requests = [
+        DeleteRequest(TaskQuery(entry.name), record_version=entry.version)
+        for entry in listing.entries
+    ]
+    outcomes = await node.delete_many(requests, DELETE_TIMEOUT_S)
+    assert list(map(type, outcomes)) == [DeleteResult] * len(NAMES)
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("operation", [copy, push])
+@pytest.mark.parametrize("operation", [copy, push, delete])
 def test_batch_takes_fewer_requests_than_it_has_names(costs, operation):
     async def test(world):
         await world.import_many("n0", NAMES, 1000)

@@ -18,6 +18,8 @@ version that the holder announced.
                               <-       HoldersResponse
     CopiesRequest             ->
                               <-       CopiesResponse
+    AllHoldersRequest         ->
+                              <-       CopiesResponse
 
 A *copy* is a live holder whose entry is complete and current, and has the record's current blob.
 
@@ -195,12 +197,18 @@ class CopiesRequest(Message, frozen=True, kw_only=True, tag="ask_copies"):
     """
 
 
+class AllHoldersRequest(Message, frozen=True, kw_only=True, tag="ask_all_holders"):
+    """A request to a replica for the nodes that have pieces of several tasks, online or not."""
+
+    task_ids: TaskIds
+
+
 class CopiesResponse(Message, frozen=True, kw_only=True, tag="copies_reply"):
     """The copies of as many of the requested tasks as fit, in the order of the request."""
 
     copies: Annotated[tuple[HolderIds | None, ...], Meta(max_length=MAX_TASKS_PER_MESSAGE)]
-    """Each list may be truncated, and starts with the publisher and the trusted machines. None
-    means that the responder is not a replica of that task."""
+    """Each list may be truncated. For a `CopiesRequest`, it starts with the publisher and the
+    trusted machines. None means that the responder is not a replica of that task."""
 
 
 SampleKind = Literal["spare", "under_replicated"]

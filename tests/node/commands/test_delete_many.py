@@ -6,16 +6,17 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from gossipcache.errors import Conflict, EntryNotFound, NotPermitted, QuorumLost
+from gossipcache.errors import Conflict, EntryNotFound, NotPermitted, QuorumLost, UnsupportedVersion
 from gossipcache.model.results import DeleteResult
 from gossipcache.protocol.messages.records import (
     MAX_HISTORY_ENTRIES,
     ReadRecordsRequest,
     WriteRecordsRequest,
 )
+from gossipcache.protocol.messages.schedule import AllHoldersRequest
 from gossipcache.requests import DELETE_TIMEOUT_S, MAX_BATCH_ENTRIES, ImportRequest
 from sim.faults.injection.injector import FaultInjector
-from sim.faults.process import Pause
+from sim.faults.process import Kill, Pause
 from tests.node.harness import (
     intercept_requests,
     make_delete_request,
@@ -82,6 +83,28 @@ def test_delete_many_reads_writes_and_syncs_once():
         assert services.maintenance.list_tasks() == ()
 
     run_in_cluster(test)
+
+
+@pytest.mark.parametrize("older", [(), ("n0", "n1"), ("n0", "n1", "n2")])
+def test_delete_many_reports_online_and_offline_holders(older):
+    async def refuse_if_older(target, _request, send):
+        if target in older:
+            raise UnsupportedVersion("unknown message")
+        return await send()
+
+    async def test(world):
+        requests = await import_names(world, NAMES[:3], "n4")
+        await world.export("n1", NAMES[0])
+        await trio.sleep(5.0)
+        await FaultInjector(world).inject(Kill(node="n4"))
+        await trio.sleep(30.0)
+        with intercept_requests(world, "n3", AllHoldersRequest, refuse_if_older):
+            outcomes = await delete_many(world, "n3", requests)
+        holders = [[copy.name for copy in outcome.copies] for outcome in outcomes]
+        assert holders == [["n1", "n4"], ["n4"], ["n4"]]
+        assert outcomes[1].copies[0].cause.startswith("offline")
+
+    run_in_cluster(test, peers=2, prefixes=["run/"])
 
 
 def test_delete_many_decides_for_each_name():
