@@ -88,8 +88,6 @@ def _copy_folder(options: GlobalOptions, folder: Folder, request: CopyRequest) -
 
     result = copy_folder(options.connect(), folder, request, options.open_checkouts())
     summary = _format_copy(request, result)
-    if result.already_present and not request.move:
-        summary = f"{format_task_name(result)} is up to date"
     _print_result(options, result, f"{summary}, {format_count(len(folder.files), 'file')}")
 
 

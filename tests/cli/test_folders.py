@@ -198,11 +198,30 @@ def list_names(cache: Cache, prefix: str) -> list[str]:
 def test_copy_gives_each_entry_of_the_tag_a_new_name(run: RunCli, cache: Cache) -> None:
     import_directory(cache, "run/3/model")
     assert run("cp", "run/3/", "best").code == 0
-    assert "is up to date" in run("cp", "run/3/", "best/").out
+    assert run("cp", "run/3/", "best/").code == 0
     assert len(cache.list("best/")) == 5
     assert read_tree(cache.get("best/")) == read_tree(cache.get("run/3/"))
     assert cache.copy("run/3/", "run/3/", "v1", to_tag="v2").size == len(b"tagged")
     assert cache.copy("best/model/", "model/").name == "model"
+
+
+def test_copy_gives_equal_content_the_ttl_and_mode_of_its_source(cache: Cache) -> None:
+    Path("secret").write_bytes(b"equal")
+    Path("secret").chmod(0o600)
+    cache.import_file("secret", "new/secret")
+    cache.import_bytes(b"equal", "best/secret", ttl_s=1000)
+
+    cache.copy("new/", "best/")
+
+    assert cache.stat("best/secret").expires_at is None
+    cache.export("best/secret", "out")
+    assert Path("out").stat().st_mode & 0o077 == 0
+
+
+def test_move_names_the_other_files_of_the_destination(cache: Cache) -> None:
+    cache.import_bytes(b"old", "best/stale-shard")
+    (warning,) = cache.move("run/3/", "best/").warnings
+    assert "best/stale-shard" in warning
 
 
 @pytest.mark.parametrize("name", ["best/inner/b", "best/inner", "best/a/x", "best"])

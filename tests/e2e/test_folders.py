@@ -31,6 +31,15 @@ def test_stat_names_lost_files_right_after_their_holder_is_killed(nodes: int) ->
         assert reader.stat("run/1/").fewest_copies == nodes - 1
 
 
+def test_copy_restores_destination_whose_holder_has_just_died() -> None:
+    with cluster(3) as (source, reader, victim):
+        source.import_bytes(b"shard", "run/a")
+        victim.import_bytes(b"shard", "best/a")
+        victim.kill()
+        source.copy("run/", "best/")
+        assert reader.read("best/a") == b"shard"
+
+
 def test_second_export_downloads_nothing_when_files_were_evicted(tmp_path: Path) -> None:
     (tmp_path / "source").mkdir()
     for number in range(300):

@@ -47,6 +47,7 @@ def copy_folder(
     _check_not_entry(client, target)
     existing = {entry.name: entry for entry in list_folder(client, target).entries}
     _check_no_conflicts(names, existing, may_replace=request.replace)
+    # Equal content is no reason to skip a name, whose TTL, mode or holders may still differ.
     copies = [
         replace(
             request,
@@ -56,8 +57,6 @@ def copy_folder(
             timeout_s=None,  # The client's deadline is the timeout.
         )
         for name, entry in names.items()
-        # An interrupted move may not have reached the holders, so a move skips nothing.
-        if request.move or request.replace or not _is_readable(existing.get(name))
     ]
     results = _run_copies(client, copies)
     if request.move:
@@ -65,7 +64,7 @@ def copy_folder(
     warnings = [warning for result in results for warning in result.warnings]
     existing_files = (name for name, entry in existing.items() if not is_marker(entry))
     others = [name for name in existing_files if name not in names]
-    if others and not request.move:  # Those of a move may be from its first attempt.
+    if others:
         warnings.append(f"{target.display_name} also has {format_truncated_list(others)}")
     return ImportResult(
         name=target.cid,
@@ -121,10 +120,6 @@ def _check_no_conflicts(
             f"cannot merge the folders: {min(clashes)!r} is an entry in one of them, and a folder"
             " in the other"
         )
-
-
-def _is_readable(entry: ClusterEntry | None) -> bool:
-    return entry is not None and (entry.copies > 0 or not entry.size)
 
 
 def _run_copies(client: ControlClient, copies: list[CopyRequest]) -> list[ImportResult]:
