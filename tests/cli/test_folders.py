@@ -218,6 +218,19 @@ def test_copy_gives_equal_content_the_ttl_and_mode_of_its_source(cache: Cache) -
     assert Path("out").stat().st_mode & 0o077 == 0
 
 
+def test_move_puts_file_into_folder_when_destination_ends_with_slash(run, cache) -> None:
+    assert run("mv", "run/30/a", "run/3/inner/").code == 0
+    assert cache.copy("run/3/a", "new/").name == "new/a"
+    assert read_tree(cache.get("run/3/")) == FILES | {"inner/a": b"other"}
+
+
+def test_file_does_not_hide_folder_of_its_name(cache: Cache) -> None:
+    cache.import_bytes(b"file", "run/3")
+    assert read_tree(cache.get("run/3/")) == FILES
+    cache.move("run/3/", "best/")
+    assert cache.read("run/3") == cache.get("run/3/").read_bytes() == b"file"
+
+
 def test_move_names_the_other_files_of_the_destination(cache: Cache) -> None:
     cache.import_bytes(b"old", "best/stale-shard")
     (warning,) = cache.move("run/3/", "best/").warnings

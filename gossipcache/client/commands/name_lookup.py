@@ -23,8 +23,8 @@ def find_target(connect: Connect, task: TaskQuery) -> TaskQuery | Folder:
     """Return the entry or the folder that `task` means. Only a trailing slash costs a request.
 
     `NAME/` is the first of these that exists: an entry with content that has the slash in its name,
-    `NAME`, a folder with a file in it, a marker. Otherwise it is `NAME`, whose read will fail.
-    Raises `TimedOut` if the listing may be incomplete.
+    the directory `NAME`, a folder with a file in it, a marker. Otherwise it is `NAME`, which may be
+    a file. Raises `TimedOut` if the listing may be incomplete.
     """
     encode_task_name(task.cid, "")  # A caller of the library may have passed any type.
     if not task.cid.endswith("/"):
@@ -33,12 +33,12 @@ def find_target(connect: Connect, task: TaskQuery) -> TaskQuery | Folder:
     literal = try_resolve(client, task)
     if literal is not None and literal.size:
         return task
-    if try_resolve(client, stripped) is not None:
-        return stripped if literal is None else task
-    folder = list_folder(client, task)
-    if folder.files:
-        check_unconstrained(task)
-        return folder
+    named = try_resolve(client, stripped)
+    if named is None or named.kind != "tree":  # No name can be inside an imported directory.
+        folder = list_folder(client, task)
+        if folder.files:
+            check_unconstrained(task)
+            return folder
     return stripped if literal is None else task
 
 
@@ -67,10 +67,17 @@ def look_up_name(connect: Connect, task: TaskQuery) -> Iterator[TaskQuery | Fold
 
 
 def retarget_copy(request: CopyRequest, source: TaskQuery) -> CopyRequest:
-    """Return `request` for the entry that its source means. `cp a/ b/` then is `cp a b`."""
-    if source == request.task:
-        return request
-    return replace(request, task=source, to_name=request.to_name.rstrip("/"))
+    """Return `request` for the entry that its source means.
+
+    `cp a/ b/` then is `cp a b`, and `cp a b/` is `cp a b/a`. An entry named `b/` would hide the
+    folder `b/`.
+    """
+    encode_task_name(request.to_name, "")  # A caller of the library may have passed any type.
+    if source != request.task:
+        return replace(request, task=source, to_name=request.to_name.rstrip("/"))
+    if request.to_name.endswith("/"):
+        return replace(request, to_name=request.to_name + source.cid.rpartition("/")[2])
+    return request
 
 
 def check_has_versions(connect: Connect, task: TaskQuery, verb: str) -> None:

@@ -159,20 +159,27 @@ def _check_readable(directory: PurePath, files: Iterable[SpreadFile]) -> None:
 def _list_entries(client: ControlClient, folder: str, tag: str) -> dict[str, ClusterEntry]:
     """Return the entries in `folder`, with their reachable holders.
 
-    Raises `Conflict` if its name is that of a directory.
+    Raises `Conflict` if an entry would hide the folder; see `find_target`.
     """
     name = folder.removesuffix("/")
     listed = [entry for entry in client.list_cluster_tasks(name).entries if entry.tag == tag]
-    if any(entry.name == name and entry.kind == "tree" for entry in listed):
-        raise Conflict(
-            f"cannot spread files under {folder!r}: {name!r} was imported as one directory",
-            f"choose another name, or run {format_command('delete', name, tag=tag)} first",
-        )
+    for entry in listed:
+        if entry.name == name and entry.kind == "tree":
+            raise _make_hidden_error(folder, entry, "was imported as one directory")
+        if entry.name == folder and entry.size:
+            raise _make_hidden_error(folder, entry, "is the name of an entry")
     entries = [entry for entry in listed if entry.name.startswith(folder)]
     if not entries:
         return {}
     probe = probe_holders(client, entries)
     return {entry.name: omit_unreachable(entry, probe) for entry in entries}
+
+
+def _make_hidden_error(folder: str, entry: ClusterEntry, cause: str) -> Conflict:
+    return Conflict(
+        f"cannot spread files under {folder!r}: {entry.name!r} {cause}",
+        f"choose another name, or run {format_command('delete', entry.name, tag=entry.tag)} first",
+    )
 
 
 def _find_leftovers(
