@@ -231,6 +231,13 @@ def test_file_does_not_hide_folder_of_its_name(cache: Cache) -> None:
     assert cache.read("run/3") == cache.get("run/3/").read_bytes() == b"file"
 
 
+def test_push_is_complete_for_every_kind_of_entry(daemon, cache) -> None:
+    import_directory(cache, "run/3/model")
+    peer = daemon.add_peer("target")
+    assert [copy.state for copy in cache.push("run/3/", to="target").copies] == ["complete"]
+    assert peer.cache.stat("run/3/", local=True).files == len(FILES) + 1
+
+
 def test_move_names_the_other_files_of_the_destination(cache: Cache) -> None:
     cache.import_bytes(b"old", "best/stale-shard")
     (warning,) = cache.move("run/3/", "best/").warnings

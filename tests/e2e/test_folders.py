@@ -40,6 +40,15 @@ def test_copy_restores_destination_whose_holder_has_just_died() -> None:
         assert reader.read("best/a") == b"shard"
 
 
+def test_push_reports_node_that_evicts_first_files_to_take_the_last() -> None:
+    with cluster(3, {"store.quota_bytes": "8MiB"}) as (first, second, target):
+        for number in range(12):
+            holder = (first, second)[number % 2]
+            holder.import_bytes(os.urandom(1_000_000), f"data/{number:02}")
+        (copy,) = first.push("data/", to=target.status().node.name).copies
+        assert copy.state == "missing"
+
+
 def test_second_export_downloads_nothing_when_files_were_evicted(tmp_path: Path) -> None:
     (tmp_path / "source").mkdir()
     for number in range(300):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from functools import partial
+from itertools import product
 
 from msgspec.structs import replace
 
@@ -20,7 +21,10 @@ def push_folder(
     request: PushRequest,
     on_progress: ProgressCallback | None = None,
 ) -> PushResult:
-    """Push a batch at a time. A node that misses a file is `missing`, and gets no further batch."""
+    """Push a batch at a time. A node that misses a file is `missing`, and gets no further batch.
+
+    A full node evicts the first files to take the last, so every batch is checked at the end.
+    """
     started = time.monotonic()
     copies: dict[str, PushedCopy] = {}
     warnings: dict[str, None] = {}
@@ -33,15 +37,16 @@ def push_folder(
             on_progress(replace(event, done_bytes=done_bytes, total_bytes=folder.size))
 
     pushed_bytes = 0
-    for batch in pack_batches(folder.files, lambda _: 0):
+    passes = (False,) if request.no_wait else (False, True)
+    for is_check, batch in product(passes, pack_batches(folder.files, lambda _: 0)):
         if copies and client.deadline.remaining_s <= 0:
             for node in targets:
                 copies[node] = replace(copies[node], state="missing", cause="no time was left")
             break
         batch_bytes = sum(entry.size for entry in batch)
         names = tuple(entry.name for entry in batch)
-        push = BatchPushRequest(names, targets, folder.task.tag, request.no_wait)
-        result = client.send(push, partial(report, pushed_bytes, batch_bytes))
+        push = BatchPushRequest(names, targets, folder.task.tag, request.no_wait, is_check=is_check)
+        result = client.send(push, None if is_check else partial(report, pushed_bytes, batch_bytes))
         pushed_bytes += batch_bytes
         warnings |= dict.fromkeys(result.warnings)
         copies |= {copy.node: copy for copy in result.copies}
