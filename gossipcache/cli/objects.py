@@ -34,7 +34,11 @@ from gossipcache.cli.output_paths import check_output_path
 from gossipcache.client.commands.export.command import build_export_request, export
 from gossipcache.client.commands.export.destination import is_stdout
 from gossipcache.client.commands.folder_listing import Folder
-from gossipcache.client.commands.name_lookup import look_up_name, strip_slash
+from gossipcache.client.commands.name_lookup import (
+    explain_missed_deletion,
+    look_up_name,
+    strip_slash,
+)
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import (
     EntryNotFound,
@@ -263,7 +267,8 @@ def _delete_task(options: GlobalOptions, request: DeleteRequest, may_prompt: boo
     client, name = options.connect(), format_task_name(request.task)
     if may_prompt and not request.local:
         _confirm_delete(client, request.task)
-    result = client.send(request)
+    with explain_missed_deletion(options.connect, request):
+        result = client.send(request)
     options.open_checkouts().remove_task(request.task)
     summary = f"deleted the local copy of {name}" if request.local else f"deleted {name}"
     if result.unpinned:

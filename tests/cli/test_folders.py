@@ -191,6 +191,16 @@ def test_hint_names_folder_when_slash_is_missing(run: RunCli, cache: Cache) -> N
     assert "folder" not in caught.value.hint
 
 
+def test_hint_of_deletion_removes_the_folder(run: RunCli, cache: Cache) -> None:
+    with pytest.raises(EntryNotFound) as caught:
+        cache.delete("run/3/")
+    assert "delete --prefix run/3/" in caught.value.hint
+    assert "delete --prefix run/3/" in run("--json", "delete", "run/3/").error["hint"]
+    assert "--prefix" not in run("--json", "delete", "--local", "run/3/").error["hint"]
+    assert run("delete", "--prefix", "run/3/").code == 0
+    assert [entry.name for entry in cache.list()] == ["run/30/a"]
+
+
 def list_names(cache: Cache, prefix: str) -> list[str]:
     return [entry.name.removeprefix(prefix) for entry in cache.list(prefix) if not entry.tag]
 

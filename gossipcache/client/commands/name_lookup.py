@@ -14,7 +14,14 @@ from gossipcache.errors import EntryNotFound, GossipcacheError, UsageError
 from gossipcache.model.hints import format_command
 from gossipcache.model.ids import encode_task_name
 from gossipcache.model.results import ResolveResult
-from gossipcache.requests import CopyRequest, ListRequest, ResolveRequest, StatusRequest, TaskQuery
+from gossipcache.requests import (
+    CopyRequest,
+    DeleteRequest,
+    ListRequest,
+    ResolveRequest,
+    StatusRequest,
+    TaskQuery,
+)
 
 Connect = Callable[[], ControlClient]
 
@@ -121,6 +128,23 @@ def explain_miss(connect: Connect, task: TaskQuery, error: GossipcacheError) -> 
         error.hint += ", and omit the tag"
     else:
         error.hint += f", with `tag={tags[0]!r}`"
+
+
+@contextmanager
+def explain_missed_deletion(connect: Connect, request: DeleteRequest) -> Iterator[None]:
+    """Tell how to delete a folder, if the deletion in the block takes its name for an entry's."""
+    try:
+        yield
+    except EntryNotFound as error:
+        cid = request.task.cid
+        # A user who only meant to free this machine's disk must not be told to delete everywhere.
+        if request.local or not cid.endswith("/"):
+            raise
+        if list_folder_tags(connect, cid.removesuffix("/")):
+            error.message += ", but names that start with it exist"
+            command = format_command("delete", options=("--prefix", cid))
+            error.hint = f"to delete all of them, with any tag, run {command}"
+        raise
 
 
 def list_folder_tags(connect: Connect, name: str) -> list[str]:

@@ -36,6 +36,7 @@ from gossipcache.client.commands.import_.sources import choose_name
 from gossipcache.client.commands.maintenance import collect_garbage, collect_status
 from gossipcache.client.commands.name_lookup import (
     check_has_versions,
+    explain_missed_deletion,
     find_target,
     look_up_name,
     retarget_copy,
@@ -1196,7 +1197,9 @@ class Cache:
         """
         task = TaskQuery(name, tag, digest, publisher)
         request = requests.DeleteRequest(task, local, force, timeout_s or DELETE_TIMEOUT_S)
-        result = self._start_call(timeout_s).send(request)
+        client = self._start_call(timeout_s)
+        with explain_missed_deletion(lambda: client, request):
+            result = client.send(request)
         CheckoutCache(self._checkout_root).remove_task(task)
         return result
 
