@@ -40,6 +40,11 @@ def count_kept_bytes(node):
     return sum(row.size for row in node.usage("data/").rows if row.reason == "imported")
 
 
+def wait_for_copies(node, count):
+    """Wait for the listing, which learns of a copy soon after the import has returned."""
+    wait_until(lambda: {entry.copies for entry in node.list("data/")} == {count}, "it is listed")
+
+
 @pytest.fixture(scope="module")
 def pair():
     with cluster(2, QUOTA) as nodes:
@@ -81,6 +86,8 @@ def test_second_run_updates_what_differs_and_deletes_nothing(importer, pair, tmp
     assert events[-1].done_bytes == events[-1].total_bytes == 12_000
     assert all(map(count_kept_bytes, pair))
 
+    for node in pair:
+        wait_for_copies(node, 1)
     versions = [entry.version for entry in importer.list("data/")]
     assert "up to date" in run(importer, "import", "--spread", source).stdout
     assert [entry.version for entry in importer.list("data/")] == versions, "nothing was written"
@@ -110,15 +117,13 @@ def test_second_run_adds_copies_and_restores_lost_file(importer, pair, tmp_path)
     importer.import_file(tmp_path / "data", spread=True)
     (holder,) = [node for node in pair if node.list(f"data/{name}", local=True)]
     holder.delete(f"data/{name}", local=True, force=True)
-    importer.import_file(tmp_path / "data", spread=True)
-    assert [entry.copies for entry in importer.list("data/")] == [1] * 6
+    assert not importer.import_file(tmp_path / "data", spread=True).already_present
+    wait_for_copies(importer, 1)
+    assert len(importer.list("data/")) == 6
     assert importer.import_file(tmp_path / "data", spread=True, copies=2).copies == 2
     for node in pair:
         assert [entry.complete for entry in node.list("data/", local=True)] == [True] * 6
-    wait_until(
-        lambda: [entry.copies for entry in importer.list("data/")] == [2] * 6,
-        "the copies are announced",
-    )
+    wait_for_copies(importer, 2)
 
 
 def test_second_run_without_ttl_keeps_the_files_for_good(importer, tmp_path):
@@ -127,6 +132,15 @@ def test_second_run_without_ttl_keeps_the_files_for_good(importer, tmp_path):
     importer.import_file(tmp_path / "data", spread=True, ttl_s=1000)
     importer.import_file(tmp_path / "data", spread=True)
     assert importer.stat(f"data/{name}").expires_at is None
+
+
+def test_warnings_name_empty_directory_and_file_that_keeps_no_ttl(importer, tmp_path):
+    (name,) = make_dataset(tmp_path / "data", 1, 10)
+    assert not importer.import_file(tmp_path / "data", spread=True).warnings
+    (tmp_path / "data/empty").mkdir()
+    no_ttl, empty = importer.import_file(tmp_path / "data", spread=True, ttl_s=1000).warnings
+    assert f"data/{name}" in no_ttl
+    assert "data/empty" in empty
 
 
 def test_files_stay_on_their_machines_when_copies_is_omitted(tmp_path):
@@ -244,9 +258,13 @@ def test_spread_resumes_and_loses_nothing_when_a_machine_dies(tmp_path, victim):
     with cluster(4) as nodes:
         reported = []
 
+        def list_copied():
+            return [entry.name for entry in nodes[3].list("data/") if entry.copies > 1]
+
         def kill_midway(progress):
             if progress.done_bytes >= 4 * size and not reported:
-                reported.extend(entry.name for entry in nodes[3].list("data/") if entry.copies > 1)
+                wait_until(lambda: len(list_copied()) >= 4, "the reported files are listed")
+                reported.extend(list_copied())
                 nodes[victim].kill()
 
         try:
@@ -266,8 +284,7 @@ def test_delete_prefix_frees_online_holders_and_names_the_dead_one(tmp_path):
     with cluster(3, QUOTA) as (first, second, dead):
         first.import_file(tmp_path / "data", spread=True, copies=3)
         dead_id = dead.status().node.id
-        # The schedulers learn of a copy soon after the import.
-        wait_until(lambda: all(entry.copies == 3 for entry in first.list("data/")), "3 copies")
+        wait_for_copies(first, 3)
         dead.kill()
         result = first.delete_prefix("data/")
         assert (len(result.deleted), result.pending) == (len(files), (dead_id,))

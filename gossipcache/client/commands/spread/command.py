@@ -26,7 +26,12 @@ from gossipcache.client.commands.batches import (
 from gossipcache.client.commands.folder_listing import omit_unreachable, probe_holders
 from gossipcache.client.commands.import_.sources import ImportSource
 from gossipcache.client.commands.import_.spread_plan import plan_spread
-from gossipcache.client.commands.spread.files import ImportedFiles, SpreadFile, list_files
+from gossipcache.client.commands.spread.files import (
+    ImportedFiles,
+    SpreadFile,
+    list_empty_directories,
+    list_files,
+)
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.client.transport.caller_errors import convert_os_error, mark_errors
 from gossipcache.errors import (
@@ -48,6 +53,7 @@ from gossipcache.model.results import (
     ProgressCallback,
     SpreadSummary,
 )
+from gossipcache.model.units import format_truncated_list
 from gossipcache.requests import (
     MAX_BATCHED_FILE_BYTES,
     ImportRequest,
@@ -92,10 +98,11 @@ def import_spread(
     unchanged = [entries[file.name] for file in files if file.name not in outcomes]
     summary = SpreadSummary(
         files=len(files),
-        imported_files=sum(not result.already_present for result in results),
+        imported_files=sum(_has_changed(result, entries.get(result.name)) for result in results),
         leftover_names=_find_leftovers(entries, files, folder, path_filter),
     )
-    warnings = (warning for result in results for warning in result.warnings)
+    warnings = [warning for result in results for warning in result.warnings]
+    warnings += _warn_about_omissions(request, tree, results)
     return ImportResult(
         name=folder,
         tag=request.tag,
@@ -114,6 +121,25 @@ def import_spread(
         copies=min([*(item.copies for item in results), *(item.copies for item in unchanged)]),
         spread=summary,
     )
+
+
+def _has_changed(result: ImportResult, before: ClusterEntry | None) -> bool:
+    """Return whether an import has stored new content, or a copy that was missing."""
+    if before is None or not result.already_present:
+        return not result.already_present
+    return result.size > 0 and result.copies > before.copies
+
+
+def _warn_about_omissions(
+    request: ImportRequest, tree: ScannedTree, results: Sequence[ImportResult]
+) -> Iterator[str]:
+    lasting = [result.name for result in results if result.expires_at is None]
+    if request.ttl_s is not None and lasting:
+        names = format_truncated_list(lasting)
+        yield f"{names} will not expire, because an earlier import had no TTL"
+    empty = list_empty_directories(tree)
+    if empty:
+        yield f"skipped {format_truncated_list(empty)}: an empty directory cannot be spread"
 
 
 def _check_request(request: ImportRequest) -> None:

@@ -19,7 +19,7 @@ from gossipcache.model.ids import encode_task_name
 from gossipcache.model.modes import derive_inherited_mask, split_mask
 from gossipcache.model.results import ClusterEntry, ImportResult
 from gossipcache.model.units import format_truncated_list
-from gossipcache.protocol.listing import FileEntry, SymlinkEntry
+from gossipcache.protocol.listing import DirectoryEntry, FileEntry, SymlinkEntry
 from gossipcache.requests import ImportRequest
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.filesystem import decode_path
@@ -58,6 +58,13 @@ def list_files(tree: ScannedTree, folder: str, template: ImportRequest) -> list[
             "check that its disk is mounted",
         )
     return files
+
+
+def list_empty_directories(tree: ScannedTree) -> list[str]:
+    """Return the paths of the directories in which the scan has selected nothing."""
+    parents = {path.rpartition(b"/")[0] for path in tree.entries}
+    childless = (tree.entries[path] for path in sorted(tree.entries.keys() - parents))
+    return [str(found.path) for found in childless if isinstance(found.entry, DirectoryEntry)]
 
 
 def _check_name(name: str, scanned: ScannedEntry) -> None:
