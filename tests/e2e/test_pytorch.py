@@ -42,6 +42,8 @@ pytestmark = [
     pytest.mark.external,
     pytest.mark.pytorch,
     pytest.mark.usefixtures("site_proxy"),  # The first run downloads the model.
+    # Python 3.15 warns about the extension module of `kernels`, which transformers imports.
+    pytest.mark.filterwarnings("ignore:type .* has multiple Py_tp_repr:DeprecationWarning"),
 ]
 
 
