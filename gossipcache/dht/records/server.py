@@ -785,7 +785,9 @@ class RecordServer:
 
     async def _handle_list_tasks(self, _peer: Peer, message: ListTasksRequest) -> ListTasksResponse:
         is_degraded = self._reconfigurer.is_degraded()
-        if self._background.nursery is None or not (self.acceptor.state.is_ready or is_degraded):
+        # A scheduler outside the ring has nothing to copy, so it is ready, but its page is empty.
+        has_records = self.is_needed and self.acceptor.state.is_ready
+        if self._background.nursery is None or not (has_records or is_degraded):
             raise NotReady("scheduler is still loading its records")
         await self._update_names()
         page = self._names.list_page(

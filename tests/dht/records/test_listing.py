@@ -235,6 +235,19 @@ async def test_listing_is_complete_while_second_scheduler_joins(autojump_clock: 
             autojump_clock.jump(0.1)
 
 
+async def test_listing_is_incomplete_when_only_joining_scheduler_responds(
+    autojump_clock: MockClock,
+) -> None:
+    async with open_cluster(1) as cluster:
+        await publish(cluster, "a")
+        cluster.board.silence(cluster.nodes[0].node_id)
+        joining, peer = cluster.add(), cluster.add(is_scheduler=False)
+        await trio.sleep(0.1)
+        assert not joining.server.ring.members
+        with pytest.raises(TimedOut):
+            await peer.service.list_tasks("", None)
+
+
 async def test_listing_waits_for_slow_journal_load(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
