@@ -262,12 +262,17 @@ class SchedulerClient:
     async def find_all_holders(self, task_ids: Iterable[TaskId]) -> dict[TaskId, list[NodeId]]:
         """Return the nodes that have pieces of each task, online or not, sorted by ID.
 
-        Tasks for which no replica responded are omitted. An older replica refuses the request.
+        A task is omitted unless all its live replicas respond. One that has restarted no longer
+        knows the offline holders, and an older one, which may know them, refuses the request.
         """
         rows = await self._query_in_batches(
             task_ids, lambda batch: AllHoldersRequest(task_ids=batch)
         )
-        return {task_id: sorted(set().union(*rows[task_id])) for task_id in rows}
+        return {
+            task_id: sorted(set().union(*found))
+            for task_id, found in rows.items()
+            if len(found) >= sum(map(self.is_alive, self._get_replicas(task_id)))
+        }
 
     async def _query_in_batches(
         self,

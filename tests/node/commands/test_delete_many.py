@@ -6,7 +6,7 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from gossipcache.errors import Conflict, EntryNotFound, NotPermitted, QuorumLost, UnsupportedVersion
+from gossipcache.errors import Conflict, EntryNotFound, NotPermitted, ProtocolError, QuorumLost
 from gossipcache.model.results import DeleteResult
 from gossipcache.protocol.messages.records import (
     MAX_HISTORY_ENTRIES,
@@ -89,7 +89,7 @@ def test_delete_many_reads_writes_and_syncs_once():
 def test_delete_many_reports_online_and_offline_holders(older):
     async def refuse_if_older(target, _request, send):
         if target in older:
-            raise UnsupportedVersion("unknown message")
+            raise ProtocolError("unsupported message type")
         return await send()
 
     async def test(world):
@@ -97,6 +97,9 @@ def test_delete_many_reports_online_and_offline_holders(older):
         await world.export("n1", NAMES[0])
         await trio.sleep(5.0)
         await FaultInjector(world).inject(Kill(node="n4"))
+        await trio.sleep(30.0)
+        await world.kill("n2")  # An upgrade restarts it, and so it forgets the offline holders.
+        await world.start("n2")
         await trio.sleep(30.0)
         with intercept_requests(world, "n3", AllHoldersRequest, refuse_if_older):
             outcomes = await delete_many(world, "n3", requests)
