@@ -237,6 +237,9 @@ def test_move_puts_file_into_folder_when_destination_ends_with_slash(run, cache)
 def test_file_does_not_hide_folder_of_its_name(cache: Cache) -> None:
     cache.import_bytes(b"file", "run/3")
     assert read_tree(cache.get("run/3/")) == FILES
+    with pytest.raises(UsageError) as caught:
+        cache.pin("run/3/")
+    assert "push" in caught.value.hint
     cache.move("run/3/", "best/")
     assert cache.read("run/3") == cache.get("run/3/").read_bytes() == b"file"
 

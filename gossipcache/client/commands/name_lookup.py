@@ -40,13 +40,21 @@ def find_target(connect: Connect, task: TaskQuery) -> TaskQuery | Folder:
     literal = try_resolve(client, task)
     if literal is not None and literal.size:
         return task
-    named = try_resolve(client, stripped)
-    if named is None or named.kind != "tree":  # No name can be inside an imported directory.
-        folder = list_folder(client, task)
-        if folder.files:
-            check_unconstrained(task)
-            return folder
+    folder = _find_folder(client, task, try_resolve(client, stripped))
+    if folder is not None:
+        check_unconstrained(task)
+        return folder
     return stripped if literal is None else task
+
+
+def _find_folder(
+    client: ControlClient, task: TaskQuery, namesake: ResolveResult | None
+) -> Folder | None:
+    """Return the folder `task` if it has a file. `namesake` has its name without the slash."""
+    if namesake is not None and namesake.kind == "tree":
+        return None  # No name can be inside an imported directory.
+    folder = list_folder(client, task)
+    return folder if folder.files else None
 
 
 def strip_slash(task: TaskQuery) -> TaskQuery:
@@ -99,7 +107,8 @@ def check_has_versions(connect: Connect, task: TaskQuery, verb: str) -> None:
     literal = try_resolve(client, task)
     if literal is not None and literal.size:
         return
-    if try_resolve(client, stripped) is not None:
+    namesake = try_resolve(client, stripped)
+    if namesake is not None and _find_folder(client, task, namesake) is None:
         raise UsageError(
             f"cannot {verb} {task.display_name}: the entry is named {stripped.cid!r}",
             "omit the slash at the end of the name",

@@ -94,7 +94,7 @@ def _check_names(folder: Folder, target: TaskQuery, names: _NewNames) -> None:
 
 
 def _check_not_entry(client: ControlClient, target: TaskQuery) -> None:
-    """Raise `Conflict` if readers would take the destination for an entry; see `find_target`."""
+    """Raise `Conflict` if an entry has the name of the destination, as POSIX does."""
     literal = try_resolve(client, target)
     if (literal and literal.size) or try_resolve(client, strip_slash(target)):
         raise Conflict(

@@ -102,7 +102,7 @@ def import_spread(
         leftover_names=_find_leftovers(entries, files, folder, path_filter),
     )
     warnings = [warning for result in results for warning in result.warnings]
-    warnings += _warn_about_omissions(request, tree, results)
+    warnings += _warn_about_omissions(request, tree, path_filter, results)
     return ImportResult(
         name=folder,
         tag=request.tag,
@@ -131,14 +131,17 @@ def _has_changed(result: ImportResult, before: ClusterEntry | None) -> bool:
 
 
 def _warn_about_omissions(
-    request: ImportRequest, tree: ScannedTree, results: Sequence[ImportResult]
+    request: ImportRequest,
+    tree: ScannedTree,
+    path_filter: PathFilter,
+    results: Sequence[ImportResult],
 ) -> Iterator[str]:
     lasting = [result.name for result in results if result.expires_at is None]
     if request.ttl_s is not None and lasting:
         names = format_truncated_list(lasting)
         yield f"{names} will not expire, because an earlier import had no TTL"
     empty = list_empty_directories(tree)
-    if empty:
+    if empty and not path_filter.has_patterns:  # The user's patterns may have emptied them.
         yield f"skipped {format_truncated_list(empty)}: an empty directory cannot be spread"
 
 
