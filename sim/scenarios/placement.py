@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from itertools import cycle
 from statistics import mean
 
 import trio
@@ -13,6 +14,8 @@ from gossipcache.client.commands.import_.spread_plan import plan_spread
 from gossipcache.errors import GossipcacheError
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.results import ImportResult
+from gossipcache.node.progress import ProgressTracker
+from gossipcache.requests import BatchPushRequest
 from gossipcache.system.concurrency import for_each_concurrent
 from sim.cluster.cluster import PIECE_BYTES, SimCluster
 from sim.cluster.machine import NodeKilled
@@ -89,6 +92,38 @@ async def spread_machine_dies(ctx: ScenarioContext) -> None:
     lacking = [cid for cid in sizes if len(_list_holders(cluster, cid)) < 2]
     if lacking:
         cluster.report_violation(f"after a second run, these lack a copy: {lacking}")
+
+
+@scenario("push-overfills-target", nodes=3)
+async def push_overfills_target(ctx: ScenarioContext) -> None:
+    """Push more than a machine can hold; the check must say so, and must download nothing."""
+    cluster = ctx.cluster
+    store = StoreConfig(quota_bytes=FILES_PER_QUOTA * FILE_BYTES)
+    await cluster.start_cluster(ctx.nodes, store=store)
+    *sources, target = cluster.running_names()
+    sizes = _name_shards(FILES_PER_QUOTA * 5 // 4)
+    for source, (cid, size) in zip(cycle(sources), sizes.items()):
+        await cluster.import_content(source, cid, size)
+
+    async def push(cids: Iterable[str], *, is_check: bool) -> str:
+        request = BatchPushRequest(tuple(cids), (target,), is_check=is_check)
+        result = await cluster.run_on_node(
+            sources[0], lambda node: node.services.pusher.push(request, ProgressTracker())
+        )
+        return result.copies[0].state
+
+    def list_held() -> list[str]:
+        return [cid for cid in sizes if target in _list_holders(cluster, cid)]
+
+    await push(sizes, is_check=False)
+    held = list_held()
+    if await push(held, is_check=True) != "complete":
+        cluster.report_violation("the check misses a file that the target has")
+    if await push(sizes, is_check=True) != "missing":
+        cluster.report_violation(f"the check passes with {len(held)} of {len(sizes)} files")
+    await trio.sleep(5.0)
+    if not set(held).issuperset(list_held()):
+        cluster.report_violation("the check has started a download")
 
 
 @scenario("checkpoint-copysets", nodes=8)
