@@ -152,7 +152,9 @@ class SchedulerServer:
     def list_online_holders(self, task_id: TaskId) -> list[NodeId] | None:
         """Return the live nodes that have pieces of the task, or None if we are not its replica."""
         found = self._scheduler.find_holders(task_id)
-        return None if found.replicas else [holder.node_id for holder in found.holders]
+        if found.replicas:  # Only a scheduler that is not a replica refers to the others.
+            return None
+        return [holder.node_id for holder in found.holders]
 
     def list_offline_holders(self, task_id: TaskId) -> tuple[NodeId, ...]:
         """Return the nodes that had a complete copy of the task when they went offline."""

@@ -125,9 +125,11 @@ def import_spread(
 
 def _has_changed(result: ImportResult, before: ClusterEntry | None) -> bool:
     """Return whether an import has stored new content, or a copy that was missing."""
-    if before is None or not result.already_present:
-        return not result.already_present
-    return result.size > 0 and result.copies > before.copies
+    if not result.already_present:
+        return True
+    if before is None or not result.size:  # An empty file is readable without a copy.
+        return False
+    return result.copies > before.copies
 
 
 def _warn_about_omissions(
