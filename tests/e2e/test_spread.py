@@ -155,8 +155,8 @@ def test_files_stay_on_their_machines_when_copies_is_omitted(tmp_path):
         shares = list_shares()
         wait_for_copies(nodes[0], 2)  # The plan takes the holders from the listing.
         nodes[0].import_file(source, spread=True)
-        wait_for_copies(nodes[0], 2)
         assert list_shares() == shares
+        wait_for_copies(nodes[0], 2)
         for name in files:
             (source / name).write_text(name)
         assert nodes[0].import_file(source, spread=True, replace=True).copies == 2
