@@ -6,6 +6,7 @@ import multiprocessing
 import os
 import resource
 import signal
+import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack
 from functools import partial
@@ -151,6 +152,20 @@ async def create_beside_open_files(cache: AsyncCache) -> None:
 
 def test_get_or_create_queues_when_program_holds_most_descriptors(node: LocalNode) -> None:
     run_with_few_descriptors(create_beside_open_files, node, "asyncio")
+
+
+async def create_on_slow_disk(cache):
+    async_cache.STALL_S = LIMIT_S
+    # A checkout has most of its descriptors open while it syncs.
+    os.fsync = os.fdatasync = lambda _fd: time.sleep(0.2)
+    async with anyio.create_task_group() as callers:
+        for number in range(CONNECTION_SLOT_COUNT):
+            callers.start_soon(cache.get_or_create, f"shard/{number}", create_file)
+
+
+@pytest.mark.parametrize("runtime", ["asyncio", "trio"])
+def test_get_or_create_queues_its_checkout_when_disk_is_slow(node, runtime):
+    run_with_few_descriptors(create_on_slow_disk, node, runtime)
 
 
 async def use_all_slots(cache: AsyncCache) -> None:

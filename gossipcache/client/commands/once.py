@@ -8,7 +8,7 @@ import shutil
 import tarfile
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import BinaryIO
 
@@ -48,6 +48,9 @@ MAX_STALL_S = 120.0
 """Allows for syncing a large output, which shows no progress."""
 _SCRATCH_PREFIX = "gossipcache-once-"
 
+HoldSlot = Callable[[float], AbstractContextManager[object]]
+"""Hold a share of the process's descriptors, after waiting for at most so many seconds."""
+
 
 def get_or_create[R](
     client: ControlClient,
@@ -58,6 +61,7 @@ def get_or_create[R](
     *,
     on_progress: ProgressCallback | None,
     may_retry: bool = True,
+    hold_file_slot: HoldSlot = nullcontext,
 ) -> tuple[R, ImportResult | None]:
     """Ensure that the name of `request` exists, and then call `download`.
 
@@ -65,6 +69,9 @@ def get_or_create[R](
     and the download of its output, or else every caller would create a large output again.
 
     With `may_retry`, start over if the content becomes unavailable during the download.
+
+    The import and the download run inside `hold_file_slot`. `create` and the wait for another
+    creator do not, because they may depend on other calls of the program.
 
     If the name must not be replaced although its content is unavailable, nothing is imported.
     Instead, `keep_private` is given the output of `create` to move, and a warning. The same happens
@@ -82,8 +89,9 @@ def get_or_create[R](
                 _check_node_takes_deadline(client)
                 request = replace(request, if_digest=claim.if_digest)
                 with _create_output(client, name, create) as path:
+                    output = replace(request, path=path)
                     try:
-                        imported = _import_output(client, replace(request, path=path), on_progress)
+                        imported = _import_output(client, output, on_progress, hold_file_slot)
                     except (Conflict, QuorumLost, TimedOut, UnsupportedVersion) as error:
                         # The output may have taken hours.
                         warning = f"{error.message}, so this result is private"
@@ -95,7 +103,7 @@ def get_or_create[R](
         # Our own result is on this machine, so only its waits for other processes count.
         pause = nullcontext() if imported is None else client.deadline.pause()
         try:
-            with use_basic_hints(), pause:
+            with use_basic_hints(), pause, hold_file_slot(client.deadline.remaining_s):
                 return download(), imported
         except NodeUnreachable, EntryNotFound:  # Its only holder has died, or it has expired.
             if not may_retry or imported is not None or attempts == MAX_ATTEMPTS:
@@ -139,7 +147,10 @@ def _create_temporary_directory(parent: str, prefix: str, suffix: str = "") -> I
 
 
 def _import_output(
-    client: ControlClient, request: ImportRequest, on_progress: ProgressCallback | None
+    client: ControlClient,
+    request: ImportRequest,
+    on_progress: ProgressCallback | None,
+    hold_file_slot: HoldSlot,
 ) -> ImportResult | None:
     """Import `request.path`, unless the name has become available, in which case all must use it.
 
@@ -150,7 +161,7 @@ def _import_output(
     if request.if_digest is not None and _is_available(client, request):
         return None
     try:
-        with use_basic_hints(), client.deadline.pause():
+        with use_basic_hints(), client.deadline.pause(), hold_file_slot(math.inf):
             remaining_s = max(0.0, client.deadline.paused_s)
             if remaining_s < math.inf:
                 request = replace(request, copies_timeout_s=remaining_s)

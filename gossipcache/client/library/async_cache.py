@@ -7,6 +7,8 @@ threads. There are two kinds of slots:
   always comes back.
 - A large write and `get_or_create` keep a connection while the program's own code runs. That code
   may be waiting for those who queue behind it, so their slots are renewed if the queue stalls.
+
+`get_or_create` also holds a slot of the first kind while it imports and while it checks out.
 """
 
 from __future__ import annotations
@@ -283,6 +285,9 @@ class AsyncCache:
             _hold_connection_slot(timeout_s, CREATE_DESCRIPTORS) as remaining_s,
             from_thread.BlockingPortal() as portal,
         ):
+            cache._hold_file_slot = lambda wait_s: portal.wrap_async_context_manager(
+                _hold_slot(wait_s, FILE_CALL_DESCRIPTORS)
+            )
             call = partial(
                 cache.get_or_create,
                 name,
