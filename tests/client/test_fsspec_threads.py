@@ -1,6 +1,8 @@
 """One open file of fsspec, used by several threads."""
 
 import random
+import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -35,3 +37,36 @@ def test_threads_share_one_position_when_they_take_turns(file):
         other.submit(file.seek, 9).result()
         assert file.read(3) == DATA[9:12]
         assert other.submit(file.read, 3).result() == DATA[12:15]
+
+
+def overlap_two_calls(file):
+    """Seek from this thread while another is inside a seek, and then read at both positions."""
+    is_inside = threading.Event()
+
+    class SlowOffset:
+        def __index__(self):
+            is_inside.set()
+            while not file._position._has_overlapped:
+                time.sleep(0.001)
+            return 0
+
+    with ThreadPoolExecutor(1) as other:
+        other.submit(file.seek, SlowOffset())
+        is_inside.wait()
+        file.seek(7)
+        assert other.submit(file.read, 3).result() == DATA[:3]
+        assert file.read(3) == DATA[7:10]
+
+
+@pytest.mark.parametrize("reader", ["this thread", "another thread"])
+def test_read_does_not_rewind_to_a_seek_that_has_been_read_from(file, reader):
+    overlap_two_calls(file)
+    with ThreadPoolExecutor(1) as other:
+        file.seek(5)
+        if reader == "this thread":
+            file.readinto(bytearray(3))
+        else:
+            other.submit(file.read, 3).result()
+        other.submit(file.seek, 20).result()
+        assert other.submit(file.read, 3).result() == DATA[20:23]
+        assert file.read(3) == DATA[23:26]

@@ -98,10 +98,10 @@ class FileReader(FooterCheckingReader):
         return self.details
 
     def seek(self, offset: int, whence: int = io.SEEK_SET, /) -> int:
-        return self._position.seek(partial(super().seek, offset, whence))
+        return self._position.seek(partial(super().seek, offset, whence), self.tell)
 
     def read(self, size: int | None = -1, /) -> bytes:
-        with self._position.restore(super().seek):
+        with self._position.restore(super().seek, self.tell):
             return super().read(size)
 
     def readuntil(self, char: bytes = b"\n", blocks: int | None = None) -> bytes:

@@ -21,24 +21,37 @@ class SharedPosition:
     def __init__(self) -> None:
         self._lock = RLock()
         self._has_overlapped = False
-        self._last_thread: int | None = None
-        self._positions: dict[int, int] = {}
-        """Where each thread has sought, until its next read."""
+        self._last_seek: tuple[int, int] | None = None
+        """Its thread and its position, until the next read."""
+        self._displaced: dict[int, int] = {}
+        """By thread, a position that another has moved away from before anything was read there."""
 
-    def seek(self, seek: Callable[[], int]) -> int:
+    def seek(self, seek: Callable[[], int], tell: Callable[[], int]) -> int:
         with self._take_turn():
-            position = self._positions[get_ident()] = seek()
+            self._displace_last_seek(tell)
+            self._displaced.pop(get_ident(), None)
+            position = seek()
+            self._last_seek = get_ident(), position
             return position
 
     @contextmanager
-    def restore(self, seek: Callable[[int], object]) -> Iterator[None]:
+    def restore(self, seek: Callable[[int], object], tell: Callable[[], int]) -> Iterator[None]:
         """Hold the file for a read, at the position that this thread has chosen."""
         with self._take_turn():
-            position = self._positions.pop(get_ident(), None)
-            is_displaced = self._has_overlapped and self._last_thread != get_ident()
-            if position is not None and is_displaced:
+            position = self._displaced.pop(get_ident(), None)
+            if position is not None and self._has_overlapped:
+                self._displace_last_seek(tell)
                 seek(position)
+            self._last_seek = None
             yield
+
+    def _displace_last_seek(self, tell: Callable[[], int]) -> None:
+        if self._last_seek is None:
+            return
+        thread, position = self._last_seek
+        # `readinto` and `readline` do not pass through here, but they move the position.
+        if thread != get_ident() and tell() == position:
+            self._displaced[thread] = position
 
     @contextmanager
     def _take_turn(self) -> Iterator[None]:
@@ -48,5 +61,4 @@ class SharedPosition:
         try:
             yield
         finally:
-            self._last_thread = get_ident()
             self._lock.release()
