@@ -158,14 +158,32 @@ async def create_on_slow_disk(cache):
     async_cache.STALL_S = LIMIT_S
     # A checkout has most of its descriptors open while it syncs.
     os.fsync = os.fdatasync = lambda _fd: time.sleep(0.2)
-    async with anyio.create_task_group() as callers:
-        for number in range(CONNECTION_SLOT_COUNT):
-            callers.start_soon(cache.get_or_create, f"shard/{number}", create_file)
+    for number in range(CONNECTION_SLOT_COUNT):
+        await cache.import_bytes(b"data", f"stored/{number}")
+    for folder in ("new", "stored"):
+        async with anyio.create_task_group() as callers:
+            for number in range(CONNECTION_SLOT_COUNT):
+                callers.start_soon(cache.get_or_create, f"{folder}/{number}", create_file)
 
 
 @pytest.mark.parametrize("runtime", ["asyncio", "trio"])
 def test_get_or_create_queues_its_checkout_when_disk_is_slow(node, runtime):
     run_with_few_descriptors(create_on_slow_disk, node, runtime)
+
+
+async def create_behind_other_calls(cache):
+    await cache.import_bytes(b"data", "stored")
+    async with AsyncExitStack() as stack:
+        descriptors = async_cache.FILE_CALL_DESCRIPTORS
+        for _ in range(DESCRIPTOR_LIMIT // 2 // descriptors):  # As so many long downloads would.
+            await stack.enter_async_context(async_cache._hold_slot(None, descriptors))
+        assert (await cache.get_or_create("new", create_file)).read_bytes() == b"data"
+        with pytest.raises(TimedOut):
+            await cache.get_or_create("stored", create_file, timeout_s=0.5)
+
+
+def test_new_output_does_not_wait_for_downloads(node):
+    run_with_few_descriptors(create_behind_other_calls, node, "trio")
 
 
 async def use_all_slots(cache: AsyncCache) -> None:

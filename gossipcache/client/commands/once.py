@@ -8,10 +8,18 @@ import shutil
 import tarfile
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
+from contextlib import (
+    AbstractContextManager,
+    ExitStack,
+    closing,
+    contextmanager,
+    nullcontext,
+    suppress,
+)
 from pathlib import Path
 from typing import BinaryIO
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from gossipcache.client.commands.export.destination import check_destination
@@ -48,8 +56,23 @@ MAX_STALL_S = 120.0
 """Allows for syncing a large output, which shows no progress."""
 _SCRATCH_PREFIX = "gossipcache-once-"
 
-HoldSlot = Callable[[float], AbstractContextManager[object]]
-"""Hold a share of the process's descriptors, after waiting for at most so many seconds."""
+
+class FileSlots(Struct, frozen=True):
+    """Shares of the process's descriptors, for the steps that work on files.
+
+    `create` and the wait for another creator take none, because they may depend on other calls.
+
+    Attributes:
+        hold_for_download: For what another has created. It waits for at most so many seconds.
+        hold_for_output: For what this call has created. It has no deadline, which would cost the
+            output, so it must not wait for downloads.
+    """
+
+    hold_for_download: Callable[[float], AbstractContextManager[object]] = nullcontext
+    hold_for_output: Callable[[], AbstractContextManager[object]] = nullcontext
+
+
+UNLIMITED_SLOTS = FileSlots()
 
 
 def get_or_create[R](
@@ -61,7 +84,7 @@ def get_or_create[R](
     *,
     on_progress: ProgressCallback | None,
     may_retry: bool = True,
-    hold_file_slot: HoldSlot = nullcontext,
+    slots: FileSlots = UNLIMITED_SLOTS,
 ) -> tuple[R, ImportResult | None]:
     """Ensure that the name of `request` exists, and then call `download`.
 
@@ -69,9 +92,6 @@ def get_or_create[R](
     and the download of its output, or else every caller would create a large output again.
 
     With `may_retry`, start over if the content becomes unavailable during the download.
-
-    The import and the download run inside `hold_file_slot`. `create` and the wait for another
-    creator do not, because they may depend on other calls of the program.
 
     If the name must not be replaced although its content is unavailable, nothing is imported.
     Instead, `keep_private` is given the output of `create` to move, and a warning. The same happens
@@ -88,26 +108,36 @@ def get_or_create[R](
             if not claim.exists:
                 _check_node_takes_deadline(client)
                 request = replace(request, if_digest=claim.if_digest)
-                with _create_output(client, name, create) as path:
-                    output = replace(request, path=path)
+                with _create_output(client, name, create) as path, _hold_output_slot(client, slots):
                     try:
-                        imported = _import_output(client, output, on_progress, hold_file_slot)
+                        imported = _import_output(client, replace(request, path=path), on_progress)
                     except (Conflict, QuorumLost, TimedOut, UnsupportedVersion) as error:
                         # The output may have taken hours.
                         warning = f"{error.message}, so this result is private"
                         return keep_private(path, warning), None
         if claim.warning:
-            with _create_output(client, name, create) as path:
+            with _create_output(client, name, create) as path, _hold_output_slot(client, slots):
                 return keep_private(path, claim.warning), None
         attempts += 1
-        # Our own result is on this machine, so only its waits for other processes count.
-        pause = nullcontext() if imported is None else client.deadline.pause()
-        try:
-            with use_basic_hints(), pause, hold_file_slot(client.deadline.remaining_s):
+        if imported is not None:
+            # Our own result is on this machine, so only its waits for other processes count.
+            with use_basic_hints(), client.deadline.pause(), slots.hold_for_output():
                 return download(), imported
+        try:
+            with use_basic_hints(), slots.hold_for_download(client.deadline.remaining_s):
+                return download(), None
         except NodeUnreachable, EntryNotFound:  # Its only holder has died, or it has expired.
-            if not may_retry or imported is not None or attempts == MAX_ATTEMPTS:
+            if not may_retry or attempts == MAX_ATTEMPTS:
                 raise
+
+
+@contextmanager
+def _hold_output_slot(client: ControlClient, slots: FileSlots) -> Iterator[None]:
+    """Hold a slot during the block. The deadline counts the block, but not the wait."""
+    with ExitStack() as stack:
+        with client.deadline.pause():
+            stack.enter_context(slots.hold_for_output())
+        yield
 
 
 def _check_node_takes_deadline(client: ControlClient) -> None:
@@ -147,10 +177,7 @@ def _create_temporary_directory(parent: str, prefix: str, suffix: str = "") -> I
 
 
 def _import_output(
-    client: ControlClient,
-    request: ImportRequest,
-    on_progress: ProgressCallback | None,
-    hold_file_slot: HoldSlot,
+    client: ControlClient, request: ImportRequest, on_progress: ProgressCallback | None
 ) -> ImportResult | None:
     """Import `request.path`, unless the name has become available, in which case all must use it.
 
@@ -161,7 +188,7 @@ def _import_output(
     if request.if_digest is not None and _is_available(client, request):
         return None
     try:
-        with use_basic_hints(), client.deadline.pause(), hold_file_slot(math.inf):
+        with use_basic_hints(), client.deadline.pause():
             remaining_s = max(0.0, client.deadline.paused_s)
             if remaining_s < math.inf:
                 request = replace(request, copies_timeout_s=remaining_s)

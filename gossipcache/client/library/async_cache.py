@@ -16,8 +16,14 @@ from __future__ import annotations
 import math
 import os
 import resource
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from contextlib import (
+    AbstractAsyncContextManager,
+    AsyncExitStack,
+    asynccontextmanager,
+    contextmanager,
+    suppress,
+)
 from contextvars import ContextVar
 from functools import partial, wraps
 from pathlib import Path, PurePath
@@ -42,6 +48,7 @@ from anyio import (
 )
 from anyio.lowlevel import RunVar
 
+from gossipcache.client.commands.once import FileSlots
 from gossipcache.client.library.arguments import AnyPath, require_byte_view
 from gossipcache.client.library.cache import Cache
 from gossipcache.client.library.file import WRITE_BUFFER_BYTES, EntryWriter, TextEntryWriter
@@ -68,12 +75,15 @@ CALL_DESCRIPTORS, CREATE_DESCRIPTORS, FILE_CALL_DESCRIPTORS = 1, 3, 12
 Each kind of call may reserve half of the process's limit. A call on files rarely needs its whole
 share, which leaves room for the connection slots and for the program.
 """
+OUTPUT_DESCRIPTORS = 2 * FILE_CALL_DESCRIPTORS
+"""For the output of a `create`. Its queue comes on top of that for files, so it is half as long."""
 MAX_PROMPT_CONNECTIONS = 160
 """So many connection slots are renewed without a stall. A system-wide node accepts more of them."""
 STALL_S = 0.5
 """A queue has stalled if no slot has come back for so long."""
 MAX_STALLS = 60
 """After so many stalls we go ahead even if descriptors are scarce. An error beats a hang."""
+_START_ACTION = "start the call"
 _WRITE_HINT = "build the text first, and then await file.write(text)"
 
 _queues: RunVar[dict[tuple[int, int | None], _SlotQueue]] = RunVar("gossipcache")
@@ -153,27 +163,51 @@ class _SlotQueue:
         return False
 
 
+async def _acquire_slot(
+    deadline: Deadline, descriptors: int, depth: int | None = None
+) -> Callable[[], None]:
+    """Wait for a slot, and return the function that releases it, or raise `TimedOut`."""
+    queues, key = _queues.get({}), (descriptors, depth)
+    if key not in queues:
+        queues[key] = _SlotQueue(descriptors, is_renewable=depth is not None)
+        _queues.set(queues)
+    queue = queues[key]
+    while True:
+        with move_on_after(deadline.remaining_s):
+            slots = await queue.acquire()
+            break
+        deadline.check(_START_ACTION)
+    queue.reserved_descriptors += descriptors
+
+    def release() -> None:
+        queue.reserved_descriptors -= descriptors
+        slots.release()
+
+    return release
+
+
 @asynccontextmanager
 async def _hold_slot(
     timeout_s: float | None, descriptors: int = CALL_DESCRIPTORS, depth: int | None = None
 ) -> AsyncIterator[float | None]:
     """Hold a slot during the block, and yield what is left of `timeout_s`, or raise `TimedOut`."""
-    queues, key = _queues.get({}), (descriptors, depth)
-    if key not in queues:
-        queues[key] = _SlotQueue(descriptors, is_renewable=depth is not None)
-        _queues.set(queues)
-    queue, deadline, action = queues[key], Deadline(timeout_s), "start the call"
-    while True:
-        with move_on_after(deadline.remaining_s):
-            slots = await queue.acquire()
-            break
-        deadline.check(action)
-    queue.reserved_descriptors += descriptors
+    deadline = Deadline(timeout_s)
+    release = await _acquire_slot(deadline, descriptors, depth)
     try:
-        yield deadline.delegate(action)
+        yield deadline.delegate(_START_ACTION)
     finally:
-        queue.reserved_descriptors -= descriptors
-        slots.release()
+        release()
+
+
+@contextmanager
+def _hold_slot_in_thread(
+    portal: from_thread.BlockingPortal, descriptors: int, timeout_s: float | None = None
+) -> Iterator[None]:
+    release = portal.call(_acquire_slot, Deadline(timeout_s), descriptors)
+    try:
+        yield
+    finally:
+        from_thread.run_sync(release)  # The portal of a cancelled call closes before we are done.
 
 
 @asynccontextmanager
@@ -285,8 +319,9 @@ class AsyncCache:
             _hold_connection_slot(timeout_s, CREATE_DESCRIPTORS) as remaining_s,
             from_thread.BlockingPortal() as portal,
         ):
-            cache._hold_file_slot = lambda wait_s: portal.wrap_async_context_manager(
-                _hold_slot(wait_s, FILE_CALL_DESCRIPTORS)
+            cache._file_slots = FileSlots(
+                hold_for_download=partial(_hold_slot_in_thread, portal, FILE_CALL_DESCRIPTORS),
+                hold_for_output=partial(_hold_slot_in_thread, portal, OUTPUT_DESCRIPTORS),
             )
             call = partial(
                 cache.get_or_create,

@@ -7,7 +7,7 @@ import os
 import shutil
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from functools import partial
 from pathlib import Path, PurePath, PurePosixPath
 from typing import TYPE_CHECKING, Any, Literal, overload
@@ -42,7 +42,7 @@ from gossipcache.client.commands.name_lookup import (
     retarget_copy,
     strip_slash,
 )
-from gossipcache.client.commands.once import HoldSlot, get_or_create, move_output
+from gossipcache.client.commands.once import UNLIMITED_SLOTS, get_or_create, move_output
 from gossipcache.client.commands.prefix_delete import plan_deletion, run_deletion
 from gossipcache.client.library.arguments import (
     AnyContent,
@@ -149,7 +149,7 @@ class Cache:
         progress: A callback that periodically receives a `Progress`.
     """
 
-    _hold_file_slot: HoldSlot = nullcontext
+    _file_slots = UNLIMITED_SLOTS
     """`AsyncCache` replaces this in the copy that serves one `get_or_create`."""
 
     def __init__(
@@ -567,7 +567,7 @@ class Cache:
             partial(self._get, client, TaskQuery(name, tag), progress),
             keep_private,
             on_progress=progress,
-            hold_file_slot=self._hold_file_slot,
+            slots=self._file_slots,
         )
         for warning in imported.warnings if imported else ():
             warning_handler.get()(warning)
