@@ -129,3 +129,19 @@ def test_list_cluster_names_schedulers_when_two_are_silent() -> None:
         assert {node.name for node in listing.silent} == {"n1", "n2"}
 
     run_in_cluster(test)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("pause_s", "is_reachable"), [(2.0, True), (60.0, False)])
+def test_probe_of_members_outlasts_a_short_stall(pause_s, is_reachable):
+    async def test(world):
+        holder = world.node("n1").services.members.node_id.hex()
+        await FaultInjector(world).inject(Pause(node="n1", for_s=pause_s))
+        started_at = trio.current_time()
+        probe = await world.run_on_node(
+            "n0", lambda node: node.services.inspector.probe_members([holder])
+        )
+        assert (holder not in probe.unreachable) == is_reachable
+        assert trio.current_time() - started_at < 3.5
+
+    run_in_cluster(test, nodes=3)
