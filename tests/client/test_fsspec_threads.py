@@ -25,6 +25,7 @@ def test_each_thread_reads_where_it_has_sought_when_calls_overlap(file):
         file.seek(start)
         return file.read(BLOCK_BYTES)
 
+    overlap_two_calls(file)
     starts = list(range(0, len(DATA), BLOCK_BYTES)) * 4
     with ThreadPoolExecutor(4) as pool:
         blocks = list(pool.map(read_block, starts))

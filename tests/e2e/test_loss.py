@@ -23,7 +23,10 @@ def test_doctor_warns_while_holder_is_off_and_fails_once_it_is_forgotten(tmp_pat
         first, second, holder = cluster.start(3)
         (tmp_path / "file").write_bytes(b"data")
         holder.import_file(tmp_path / "file", "run/shard-7")
-        assert len(re.findall(r"\d+% of ", first.run("status").stdout)) == 3
+        wait_until(
+            lambda: len(re.findall(r"\d+% of ", first.run("status").stdout)) == 3,
+            "status shows how full each machine is",
+        )
 
         holder.run("node", "stop")
         wait_until(lambda: "run/shard-7" in first.run("status").stderr, "status warns")
