@@ -44,6 +44,7 @@ MAX_NAMES_IN_HINT = 3
 
 @click.command("ls", epilog=format_examples("ls models/", "ls --local", "ls models/llama --files"))
 @click.option("-l", "--local", is_flag=True, help="List what takes space on this node, and why.")
+@click.option("-a", "--all", is_flag=True, hidden=True, expose_value=False, help="The default.")
 @click.option("--files", is_flag=True, help="List the files in the directory with this name.")
 @click.option("-t", "--tag", default="", metavar="TAG", help="With --files, the directory's tag.")
 @no_start_option

@@ -71,7 +71,7 @@ def test_ls_prints_partial_listing_when_schedulers_are_unreachable(
 ) -> None:
     daemon.put("a", b"content")
     daemon.report_silent_schedulers("c", "d")
-    result = run("--json", "ls")
+    result = run("--json", "ls", "--all")
     assert result.code == 7
     assert [task["name"] for task in result.json["entries"]] == ["a"]
     assert "c, d" in result.error["message"]

@@ -31,6 +31,7 @@ PRESENTATION_OPTIONS = {"--json", "--quiet", "--no-progress", "--yes", "--exec"}
 """Options that only control output, prompts or shell hooks."""
 CONSTRUCTOR_OPTIONS = {"--home": "home", "--no-start": "start", "--consistent": "consistent"}
 METHOD_OPTIONS = {
+    ("ls", "--all"): "list",
     ("ls", "--local"): "usage",
     ("ls", "--files"): "files",
     ("ls", "--tag"): "files",
