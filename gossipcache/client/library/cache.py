@@ -1362,8 +1362,9 @@ class Cache:
 
     def _check_not_on_node_thread(self) -> None:
         """Raise `UsageError` if this thread runs the node, because a call would deadlock."""
-        trio = sys.modules.get("trio")
-        if trio is None or not trio.lowlevel.in_trio_run():
+        # Another thread may be importing Trio. The attribute appears once its module is complete.
+        lowlevel = getattr(sys.modules.get("trio"), "lowlevel", None)
+        if lowlevel is None or not lowlevel.in_trio_run():
             return
         holder = find_lock_holder(self._home)
         if holder is not None and holder.pid == os.getpid() and holder.is_running_locally():

@@ -12,10 +12,10 @@ from contextlib import closing
 from itertools import accumulate
 from pathlib import PurePath
 
+from gossipcache.errors import IntegrityError
 from gossipcache.model.results import StoredLocation
 from gossipcache.system.disk import OsDisk
 from gossipcache.transfer.merkle import DigestTree, hash_leaves
-from gossipcache.transfer.store.integrity import make_corruption_error
 
 BLOCK_BYTES = 16 * 1024
 MAX_DIVIDED_LEAVES = 8192
@@ -60,14 +60,14 @@ class StoredFile:
         first, last = start - start % BLOCK_BYTES, min(stop + -stop % BLOCK_BYTES, leaf_size)
         data = self._read(leaf * leaf_size + first, leaf * leaf_size + last)
         if not blocks.has_leaves(first, data, BLOCK_BYTES):
-            raise make_corruption_error(f"the data at offset {offset}")
+            raise IntegrityError(f"cannot read offset {offset}: the stored data is corrupt")
         return data[start - first : stop - first]
 
     def _verify_leaf(self, leaf: int) -> memoryview:
         leaf_size = self._location.leaf_size
         data = self._read(leaf * leaf_size, (leaf + 1) * leaf_size)
         if not self._leaves.has_leaves(leaf * leaf_size, data, leaf_size):
-            raise make_corruption_error(f"leaf {leaf}")
+            raise IntegrityError(f"cannot read leaf {leaf}: the stored data is corrupt")
         return data
 
     def _read(self, start: int, stop: int) -> memoryview:
@@ -80,6 +80,6 @@ class StoredFile:
             with closing(self._disk.open(self._paths[index], "read")) as file:
                 parts.append(file.read_at(offset, count))
             if len(parts[-1]) < count:
-                raise make_corruption_error("the end of the file")
+                raise IntegrityError(f"cannot read {self._paths[index]}: it is too short")
             start += count
         return memoryview(b"".join(parts))
