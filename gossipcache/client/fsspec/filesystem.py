@@ -75,6 +75,7 @@ from gossipcache.model.results import ClusterEntry, ContentResult, ResolveResult
 from gossipcache.requests import (
     ContentRequest,
     CopyRequest,
+    DeleteRequest,
     ImportRequest,
     ResolveRequest,
     StatRequest,
@@ -313,6 +314,7 @@ class CacheFileSystem(StrictFileSystem):
                 tag,
                 copies=self._copies,
                 replace=True,
+                strict=True,
                 spares_directory=True,
                 **split_mask(mask),
             )
@@ -450,7 +452,9 @@ class CacheFileSystem(StrictFileSystem):
                 self._markers.delete(task.name.removesuffix("/"), task.tag)
             return
         source = TaskQuery(task.name, task.tag)
-        request = CopyRequest(source, name, tag, replace=True, move=move, spares_directory=True)
+        request = CopyRequest(
+            source, name, tag, replace=True, move=move, strict=True, spares_directory=True
+        )
         target = TaskQuery(name, tag)
         with translate_write_errors(self._connect, target), translate_errors(task.name):
             self._connect().send(request)
@@ -485,13 +489,13 @@ class CacheFileSystem(StrictFileSystem):
         for cid, tag in dict.fromkeys((task.name, task.tag) for task in tasks):
             # Another client may have been faster.
             with translate_errors(cid), suppress(EntryNotFound):
-                self._cache.delete(cid, tag)
+                self._cache._delete(DeleteRequest(TaskQuery(cid, tag), strict=True))
 
     def rm_file(self, path: str) -> None:
         """Delete one file on all nodes. `path` is not a pattern."""
         (task,) = self._delete_planner.select_tasks(path, recursive=False, maxdepth=None)
         with translate_errors(path):
-            self._cache.delete(task.name, task.tag)
+            self._cache._delete(DeleteRequest(TaskQuery(task.name, task.tag), strict=True))
 
     def expand_path(
         self, path: Any, recursive: bool = False, maxdepth: int | None = None, **options: Any

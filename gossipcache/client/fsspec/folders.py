@@ -12,6 +12,7 @@ from gossipcache.client.fsspec.paths import join_tag, split_tag
 from gossipcache.client.library.cache import Cache
 from gossipcache.errors import EntryNotFound, QuorumLost, TimedOut
 from gossipcache.model.ids import list_parent_names
+from gossipcache.requests import DeleteRequest, ImportRequest, TaskQuery
 from gossipcache.system.paths import make_os_error
 
 
@@ -74,13 +75,14 @@ class FolderMarkers:
     def add(self, name: str, tag: str) -> None:
         """Mark the folder `name`. Any number of callers may do so at once."""
         if name:
+            request = ImportRequest(None, f"{name}/", tag, copies=self.copies, strict=True)
             with translate_errors(join_tag(name, tag)):
-                self.cache.import_bytes(b"", f"{name}/", tag, copies=self.copies)
+                self.cache._start_call(None).import_small(request, b"")
 
     def delete(self, name: str, tag: str) -> None:
         # Another client may have been faster.
         with translate_errors(join_tag(name, tag)), suppress(EntryNotFound):
-            self.cache.delete(f"{name}/", tag)
+            self.cache._delete(DeleteRequest(TaskQuery(f"{name}/", tag), strict=True))
 
     def _find_type(self, name: str, tag: str) -> str | None:
         # Writes go on while listings are incomplete, and a needless marker does no harm.

@@ -180,6 +180,6 @@ class AppendWriter(FileWriter):
 
 
 def log_warnings(result: ImportResult) -> None:
-    """Log problems such as missing copies, because fsspec's callers never see the result."""
+    """Log what does not fail a write, such as a machine that is off. No caller sees the result."""
     for warning in result.warnings:
         warning_handler.get()(warning)

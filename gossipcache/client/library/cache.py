@@ -748,6 +748,9 @@ class Cache:
             EntryNotFound: If the entry or `path` does not exist. Reads raise it if the entry is
                 deleted, or if it was replaced and all copies of the opened version are gone.
             Conflict: On closing, if the name is that of a directory, or "x" finds it in use.
+            QuorumLost: On closing, if too many machines are offline to confirm the write.
+            TooFewCopies: On closing, if a machine that is online has not taken a copy, for example
+                because it is full. The file is stored nevertheless.
             UsageError: For any other mode, such as "a".
         """
         if mode not in _OPEN_MODES:
@@ -813,6 +816,7 @@ class Cache:
             if_digest="none" if is_exclusive else if_digest,
             spares_directory=not is_exclusive and if_digest is None,
             no_wait=no_wait,
+            strict=True,
         )
         return writer_type(
             partial(self._connect, deadline), deadline, request, autocommit=autocommit
@@ -1201,10 +1205,15 @@ class Cache:
         """
         task = TaskQuery(name, tag, digest, publisher)
         request = requests.DeleteRequest(task, local, force, timeout_s or DELETE_TIMEOUT_S)
+        return self._delete(request, timeout_s)
+
+    def _delete(
+        self, request: requests.DeleteRequest, timeout_s: float | None = None
+    ) -> DeleteResult:
         client = self._start_call(timeout_s)
         with explain_missed_deletion(lambda: client, request):
             result = client.send(request)
-        CheckoutCache(self._checkout_root).remove_task(task)
+        CheckoutCache(self._checkout_root).remove_task(request.task)
         return result
 
     def delete_prefix(
@@ -1223,10 +1232,12 @@ class Cache:
             prefix: The start of the names. It must not be empty.
             keep_last: The number of most recently written entries to keep. Each tag counts. A
                 folder that `prefix` selects, such as "run-7/step-3/", counts as one with all in it.
+                What cannot be read now is kept too, and does not count.
             dry_run: Only report what would be deleted.
 
         Raises:
             TimedOut: If the listing may be incomplete. Nothing is deleted then.
+            UsageError: With `keep_last`, if the names are plainly not of one series.
             PartialFailure: If only some of the entries could be deleted; see its `failures`.
         """
         client = self._clone()._start_call(timeout_s)  # An interrupt aborts it.

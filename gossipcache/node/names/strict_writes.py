@@ -1,0 +1,79 @@
+"""A write that gets less than it asked for fails, unless somebody sees the warning.
+
+A command prints its warnings, and `Cache.import_file` returns them. A file object, fsspec and a
+gateway have nobody to warn, so their requests are `strict`. The publisher and the deleter ask this
+module what that means, and no interface decides it for itself.
+"""
+
+from __future__ import annotations
+
+from gossipcache.dht.records.client import RecordClient
+from gossipcache.errors import (
+    GossipcacheError,
+    Interrupted,
+    NodeUnreachable,
+    NotPermitted,
+    TimedOut,
+    TooFewCopies,
+)
+from gossipcache.model.ids import NodeId
+from gossipcache.node.copies.replicator import CopyGoal, Replicator
+
+
+def may_skip_quorum(records: RecordClient, *, is_strict: bool) -> bool:
+    """Return whether an unconditional write or deletion may be provisional.
+
+    A strict one may only if no quorum can exist without this node, and so miss it. Otherwise a
+    cluster of two could not write at all while one machine is off.
+    """
+    return not is_strict or records.local_replica.is_in_every_quorum
+
+
+def find_shortage_error(replicator: Replicator, goal: CopyGoal) -> TooFewCopies | None:
+    """Return the error of a strict write, if it lacks a copy that an online machine has not taken.
+
+    A machine that is off, or has yet to join, stops no write. It gets its copy from the repair.
+    """
+    manifest = goal.signed.manifest
+    # Even the last copy of a disposable file may go, and an empty file is all in its record.
+    needs_copies = manifest.retention != "cache" and manifest.size > 0
+    if not (needs_copies and goal.missing_count) or goal.is_obsolete:
+        return None
+    causes = _list_refusals(replicator, goal) | _list_full_disks(replicator, goal)
+    if not causes:
+        return None
+    return TooFewCopies(
+        f"cannot make {goal.count} copies of {manifest.display_name}: it is stored with only"
+        f" {len(goal.counted_holders)} ({replicator.format_causes(causes)})"
+    )
+
+
+def _list_refusals(replicator: Replicator, goal: CopyGoal) -> dict[NodeId, str]:
+    """Return why the nodes that were asked, and are still in service, have no copy."""
+    online = set(replicator.list_storage_nodes())
+
+    def is_refusal(node: NodeId, error: GossipcacheError) -> bool:
+        if isinstance(error, Interrupted | NotPermitted):  # It is stopping, or being drained.
+            return False
+        if isinstance(error, NodeUnreachable | TimedOut):
+            # Either it has died and the gossip does not know yet, or its download has failed.
+            return replicator.transport.is_reachable(node)
+        return True
+
+    return {
+        node: error.message
+        for node, error in goal.failures.items()
+        if node in online and is_refusal(node, error)
+    }
+
+
+def _list_full_disks(replicator: Replicator, goal: CopyGoal) -> dict[NodeId, str]:
+    """Return the machines that were not even asked, because they report a full disk."""
+    full = [
+        member.node_id
+        for member in replicator.membership.members()
+        if member.state == "alive" and member.disk_fault == "full" and "peer" in member.roles
+    ]
+    holders = goal.counted_holders
+    machines = replicator.membership.iter_trusted_machines([*holders, *full])
+    return {node: "its disk is full" for node in machines if node not in holders}
