@@ -16,11 +16,12 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from gossipcache.errors import Conflict, UsageError
 from gossipcache.files.dir_handles import DirHandleCache, EntryKind, PathParts
-from gossipcache.files.output_modes import OutputModes, is_mode_consistent
+from gossipcache.files.output_modes import OutputModes
 from gossipcache.files.output_options import FileAttributes, OutputOptions
 from gossipcache.files.rename_transaction import FILE_EXISTS_HINT
 from gossipcache.files.source_files import find_hub_file, resolve_and_stat, trace_symlink
 from gossipcache.files.staging_dirs import StagingDirs
+from gossipcache.model.modes import extend_mask
 from gossipcache.model.units import format_truncated_list
 from gossipcache.system.filesystem import Disk, DiskFile, FileStat
 
@@ -169,13 +170,13 @@ class OutputComparison:
             return list(map(self.dirs.open(parent).stat, names))
         return []
 
-    def is_exact(self, found: FileStat, entry: FileEntry) -> bool:
+    def is_exact(self, parts: PathParts, found: FileStat, entry: FileEntry) -> bool:
         """Return whether an existing file is right in every respect, provided its content is."""
         return (
             found.kind == "file"
             and found.size == entry.size
             and entry.mtime_ns in (None, found.mtime_ns)
-            and is_mode_consistent(found.mode, entry)
+            and self.modes.is_mode_consistent(parts, found, entry)
             and self.modes.is_trusted(found)
         )
 
@@ -241,8 +242,8 @@ class OutputComparison:
         """Return the mode and mtime to give an existing file, or None if it has them."""
         found = self._get_existing(parts)
         mode = found.mode
-        # Most files need no new mode, and then we need not open their directory.
-        if not is_mode_consistent(mode, attributes) and not self.modes.find_imposed_mode():
+        is_consistent = self.modes.is_mode_consistent(parts, found, attributes)
+        if not is_consistent and not self.modes.find_imposed_mode():
             directory = self.dirs.open(parts[:-1])
             mode = self.modes.choose_mode(parts, directory, attributes, self.replacing.get(parts))
         is_link = self.options.may_have_links and found.links > 1 and not found.mode & 0o222
@@ -308,7 +309,7 @@ class OutputComparison:
         if parts not in self.existing_dirs:
             return None
         directory = self.dirs.open(parts)
-        found = directory.stat()
+        found, mask = directory.stat(), extend_mask(mask, directory.read_acl())
         if found is None or not found.mode & mask or found.mode & S_ISVTX:
             return None
         if self.modes.find_imposed_mode():

@@ -11,7 +11,14 @@ from gossipcache.errors import GossipcacheError
 from gossipcache.files.dir_handles import DirHandleCache, PathParts
 from gossipcache.files.output_options import FileAttributes, OutputOptions
 from gossipcache.files.staging_dirs import StagingDirs
-from gossipcache.model.modes import get_mask
+from gossipcache.model.modes import (
+    PRIVATE_MASK,
+    Acl,
+    extend_mask,
+    flatten_acl,
+    get_mask,
+    has_same_grants,
+)
 from gossipcache.system.filesystem import ROOT_UID, DirHandle, FileStat
 
 if TYPE_CHECKING:
@@ -29,6 +36,7 @@ class OutputModes:
     def __init__(
         self, dirs: DirHandleCache, staging_dirs: StagingDirs, options: OutputOptions
     ) -> None:
+        self._dirs = dirs
         self._root = dirs.open(())
         self._staging_dirs = staging_dirs
         self._options = options
@@ -36,8 +44,8 @@ class OutputModes:
         if options.dry_run and self._root.may_impose_modes():
             self.is_own_uid = cache(lambda _: True)  # Finding out would create a file there.
         self.find_imposed_mode = cache(self._probe_imposed_mode)
-        self._masks: dict[PathParts, int] = {}
-        """The permissions that the umask or the default ACL allows in each directory."""
+        self._defaults: dict[PathParts, tuple[int, Acl]] = {}
+        """For each directory, the permissions that it or the umask allows, and its default ACL."""
 
     def _probe_imposed_mode(self) -> int | None:
         """Return the mode that a file system like exFAT gives every file, or None if it has none.
@@ -69,29 +77,47 @@ class OutputModes:
         The `old` file at that path passes on its permissions. Only the executable bits follow the
         content, and the content's mask removes permissions.
         """
-        mask = self._masks.get(parts[:-1])
-        if mask is None:
-            mask = directory.creation_mode(0o777, self._options.umask)
-            self._masks[parts[:-1]] = mask
-        mode = mask & _get_allowed_mode(attributes)
+        if parts[:-1] not in self._defaults:
+            allowed = directory.creation_mode(0o777, self._options.umask)
+            self._defaults[parts[:-1]] = allowed, directory.read_default_acl()
+        allowed, new_acl = self._defaults[parts[:-1]]
+        limit = _get_allowed_mode(attributes, new_acl)
         if old is None or old.kind != "file":
-            return mode
-        old_mode = old.mode & _get_allowed_mode(attributes)
-        if attributes.executable and not old_mode & 0o100:
-            executable_bits = (old_mode & 0o444) >> 2  # Whoever may read it may run it.
-            old_mode |= executable_bits & mask
+            return allowed & limit
+        old_acl = self._read_acl(parts, old)
+        mode = _carry_over_mode(old.mode, old_acl, new_acl) & limit
+        mode &= _get_allowed_mode(attributes, old_acl)  # The old file may be kept, with its ACL.
+        if attributes.executable and not mode & 0o100:
+            executable_bits = (mode & 0o444) >> 2  # Whoever may read it may run it.
+            mode |= executable_bits & allowed & limit
         # Another user could have planted a file that everybody may write to.
-        return old_mode if self.is_own_uid(old.owner) else old_mode & mode
+        return mode if self.is_own_uid(old.owner) else mode & allowed
+
+    def is_mode_consistent(
+        self, parts: PathParts, found: FileStat, attributes: FileAttributes | FileEntry
+    ) -> bool:
+        """Return whether an existing file has no special bits, and suitable permissions."""
+        # Most files have no mask, and then we need not open their directory.
+        acl = self._read_acl(parts, found) if get_mask(attributes) else ()
+        if found.mode & ~_get_allowed_mode(attributes, acl):
+            return False
+        return bool(found.mode & 0o100) == attributes.executable
+
+    def _read_acl(self, parts: PathParts, found: FileStat) -> Acl:
+        if not found.mode & PRIVATE_MASK:  # An ACL then grants nothing.
+            return ()
+        return self._dirs.open(parts[:-1]).read_acl(parts[-1])
 
 
-def _get_allowed_mode(attributes: FileAttributes | FileEntry) -> int:
-    """Return the permissions that a file may have at most."""
+def _get_allowed_mode(attributes: FileAttributes | FileEntry, acl: Acl) -> int:
+    """Return the permissions that a file with `acl` may have at most."""
     mode = 0o777 if attributes.executable else 0o666
-    return mode & ~get_mask(attributes)
+    return mode & ~extend_mask(get_mask(attributes), acl)
 
 
-def is_mode_consistent(mode: int, attributes: FileAttributes | FileEntry) -> bool:
-    """Return whether `mode` has no special bits, and its permissions suit the content."""
-    if mode & ~_get_allowed_mode(attributes):
-        return False
-    return bool(mode & 0o100) == attributes.executable
+def _carry_over_mode(mode: int, old_acl: Acl, new_acl: Acl) -> int:
+    """Return the mode with which a file that has `new_acl` is no more open than the old one."""
+    if has_same_grants(old_acl, new_acl):
+        return mode
+    denied = ~flatten_acl(mode, old_acl) & PRIVATE_MASK
+    return mode & ~extend_mask(denied, new_acl)

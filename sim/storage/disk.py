@@ -174,6 +174,10 @@ class SimDisk(Volume):
         directory, name = self._lookup_parent(new)
         return isinstance(source, SimFile) and self.clone_in(source.inode, directory, name, new)
 
+    def read_acl(self, path: PurePath | str) -> tuple[()]:
+        """Return no ACL, because they are not simulated."""
+        return ()
+
     def set_mode(self, path: PurePath, mode: int) -> None:
         """Set the permission bits of `path`, like chmod(2)."""
         self.set_inode_mode(self._lookup(path), mode)

@@ -73,8 +73,9 @@ def test_tar_stream_has_private_modes(
 
     with tarfile.open(tmp_path / "tar") as archive:
         members = [(member.name, member.mode) for member in archive]
-    assert members[0] == ("keys", 0o700)
-    assert sorted(members) == [item for item in MODES.items() if item[0] not in (".", "src")]
+    assert members[:2] == [("keys", 0o700), ("src", 0o700)]
+    # The private root is no member, so the others have to be private.
+    assert sorted(members) == [(name, mode & 0o700) for name, mode in MODES.items() if name != "."]
 
 
 def test_update_closes_what_became_private_and_opens_nothing(

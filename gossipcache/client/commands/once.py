@@ -46,6 +46,7 @@ from gossipcache.files.reserved_names import STAGING_PREFIX, STAGING_SUFFIX
 from gossipcache.files.scratch import register_scratch
 from gossipcache.home.host import get_umask
 from gossipcache.home.node_lock import is_outdated
+from gossipcache.model.modes import derive_inner_mask, derive_mask, flatten_acl
 from gossipcache.model.results import ImportResult, Progress, ProgressCallback
 from gossipcache.requests import ClaimRequest, ImportRequest, StatRequest, TaskQuery
 from gossipcache.system.disk import OsDisk
@@ -266,14 +267,24 @@ def move_output(output: Path, target: Path) -> None:
     elif is_dir(output):
         shutil.copytree(output, target, symlinks=True)
     else:
-        shutil.copy(output, target)
+        shutil.copy2(output, target)  # Unlike `copy`, this keeps an ACL with its mode.
 
 
 def _write_to_stream(output: Path, file: BinaryIO) -> None:
     if is_dir(output):
+        disk = OsDisk()
+        root_mask = derive_mask(output.stat().st_mode, disk.read_acl(output), is_directory=True)
+
+        def close_member(member: tarfile.TarInfo) -> tarfile.TarInfo:
+            """Make up for the root and the ACLs, which the archive lacks."""
+            if not member.issym():
+                member.mode = flatten_acl(member.mode, disk.read_acl(output / member.name))
+                member.mode &= ~derive_inner_mask(root_mask)
+            return member
+
         with tarfile.open(fileobj=file, mode="w|") as archive:
             for entry in sorted(output.iterdir()):
-                archive.add(entry, entry.name)
+                archive.add(entry, entry.name, filter=close_member)
     else:
         with output.open("rb") as source:
             shutil.copyfileobj(source, file)

@@ -212,4 +212,4 @@ def _build_content_disposition(path: str, kind: str) -> tuple[str, str]:
 
 
 def _format_etag(reader: TaskReader) -> str:
-    return f'"{reader.digest}"'
+    return f'"{reader.stream_id}"'

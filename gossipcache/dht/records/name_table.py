@@ -17,6 +17,7 @@ from gossipcache.dht.records.acceptor import Acceptor, get_replicas
 from gossipcache.dht.records.sorted_names import Name, SortedNames
 from gossipcache.dht.records.task_record import TaskRecord, decode_record
 from gossipcache.model.ids import NODE_ID_BYTES, BlobId, NodeId, TaskId, derive_task_id
+from gossipcache.model.modes import get_mask
 from gossipcache.protocol.codec import MAX_RESPONSE_ROWS_BYTES
 from gossipcache.protocol.manifest import Manifest
 from gossipcache.protocol.messages.records import (
@@ -35,7 +36,7 @@ MAX_SCANNED_PER_PAGE = 2000
 """Limits the work per page, because most of the scanned entries may be deleted tasks."""
 _SUMMARY_CACHE_SIZE = 4096
 """How many records can be listed again without being decoded. Each takes about 2 KB."""
-_ROW_OVERHEAD_BYTES = 190
+_ROW_OVERHEAD_BYTES = 192
 """An upper bound on the encoded size of a listed task, excluding its name and holders."""
 
 HolderFinder = Callable[[TaskId, BlobId, int], Sequence[NodeId]]
@@ -211,6 +212,7 @@ def _summarize(record: TaskRecord) -> _Summary | None:
         retention=manifest.retention,
         upstream=manifest.upstream,
         last_change=record.history[-1].version,
+        mask=get_mask(manifest),
     )
     expires_at = inf if manifest.expires_at is None else manifest.expires_at
     return _Summary(row, record.manifest.blob_id, manifest.piece_count, expires_at)

@@ -38,6 +38,7 @@ from gossipcache.model.ids import (
     derive_task_id,
     format_task_name,
 )
+from gossipcache.model.modes import Mask
 from gossipcache.protocol.codec import (
     MAX_RESPONSE_ROWS_BYTES,
     CompactRecord,
@@ -366,6 +367,8 @@ class ListedTask(CompactRecord, frozen=True):
     """The model, image or bucket that a mirror fetched the task for, if any."""
     last_change: Count = 0
     """The latest version in the record's history."""
+    mask: Mask = 0
+    """The permissions that no copy of a file may have; see `model.modes`."""
 
 
 class ListTasksResponse(Message, frozen=True, kw_only=True, tag="tasks_listed"):

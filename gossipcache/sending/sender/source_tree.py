@@ -19,10 +19,11 @@ from gossipcache.files.scan import (
     make_no_match_error,
     scan_available,
 )
-from gossipcache.files.source_files import resolve_and_stat
+from gossipcache.files.source_files import read_mask, resolve_and_stat
 from gossipcache.files.stat_cache import is_settled
+from gossipcache.model.modes import get_mask
 from gossipcache.model.units import format_truncated_list
-from gossipcache.protocol.listing import DirectoryEntry
+from gossipcache.protocol.listing import DirectoryEntry, FileEntry
 from gossipcache.sending.markers import MarkerSearch
 from gossipcache.sending.wildcards import expand_wildcard
 from gossipcache.ssh.messages.send import Inventory, Scan
@@ -99,7 +100,8 @@ class SourceTree:
         if is_directory:
             self._add_directory(root, location, stat)
             return
-        entry = build_draft_entry(root, stat, times=self._request.times)
+        mask = read_mask(self._disk, location, stat)
+        entry = build_draft_entry(root, stat, mask, times=self._request.times)
         self.scanned.entries[root] = ScannedEntry(entry, location, stat)
         self._has_match = True
 
@@ -169,10 +171,14 @@ class SourceTree:
 
     def update_file(self, path: bytes, stat: FileStat) -> None:
         """Take a later look at a file for the scan's own. Call this before using the listing."""
-        entry = build_draft_entry(path, stat, times=self._request.times)
-        self.scanned.entries[path] = replace(
-            self.scanned.entries[path], entry=entry, file_stat=stat
-        )
+        found = self.scanned.entries[path]
+        assert isinstance(found.entry, FileEntry)
+        if (stat.file_id, stat.mode) == (found.file_stat.file_id, found.file_stat.mode):
+            mask = get_mask(found.entry)  # The path may no longer lead to the file and its ACL.
+        else:
+            mask = read_mask(self._disk, found.path, stat)
+        entry = build_draft_entry(path, stat, mask, times=self._request.times)
+        self.scanned.entries[path] = replace(found, entry=entry, file_stat=stat)
 
     def has_replaced_parent(self, path: bytes) -> bool:
         """Return whether another directory has taken the place of the one that held `path`."""

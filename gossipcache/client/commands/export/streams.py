@@ -157,10 +157,10 @@ def _iter_content(file: DiskFile, result: FetchResult) -> Iterator[bytes]:
         yield from _iter_range(file, 0, result.size)
         return
     from gossipcache.protocol.listing import decode_listing
-    from gossipcache.protocol.tar import VirtualTar
+    from gossipcache.protocol.tar import build_tar
 
     listing = decode_listing(file.read_at(0, result.listing_size))
-    archive = VirtualTar(listing, result.listing_size, result.leaf_size)
+    archive = build_tar(listing, result.listing_size, result.leaf_size)
     for part in archive.iter_range(0, archive.size):
         if isinstance(part, bytes):
             yield part

@@ -29,11 +29,13 @@ from gossipcache.client.commands.folders.known_outputs import KnownOutputs
 from gossipcache.client.commands.folders.layout import (
     Layout,
     Member,
+    derive_directory_masks,
     make_no_match_error,
     plan_layout,
 )
 from gossipcache.client.commands.folders.progress import FolderProgress
 from gossipcache.client.commands.folders.stat import check_cached
+from gossipcache.client.commands.new_directories import make_directory
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.client.transport.caller_errors import convert_os_error, mark_errors
 from gossipcache.errors import Conflict, GossipcacheError, NotFound, UsageError, use_basic_hints
@@ -189,12 +191,11 @@ class _FolderUpdate:
                     self._add_result(member, _describe_file(member, action="added"))
             self._export([member for member in members if member.entry.kind == "tree"])
             return
-        os.makedirs(self._root, exist_ok=True)
-        paths = [self._root / path for path in directories]
-        for path in paths:
-            os.makedirs(path, exist_ok=True)  # A machine that shares the disk may be faster.
+        masks, paths = derive_directory_masks(self._layout.members), ("", *directories)
+        for path in paths:  # A machine that shares the disk may be faster.
+            make_directory(self._root / path, masks.get(path, 0))
         if self._request.sync:
-            OsDisk().sync_all({path.parent for path in (self._root, *paths)})
+            OsDisk().sync_all({(self._root / path).parent for path in paths})
         self._export(members)
 
     def _export(self, members: Sequence[Member]) -> None:

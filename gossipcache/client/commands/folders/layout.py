@@ -5,6 +5,7 @@ A name is any text, so we refuse one that is no plain relative path, rather than
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable
 from itertools import accumulate
 
@@ -14,6 +15,7 @@ from gossipcache.client.commands.folder_listing import Folder, is_marker
 from gossipcache.errors import Conflict, NotFound, UsageError
 from gossipcache.files.reserved_names import is_reserved_name
 from gossipcache.model.hints import format_command
+from gossipcache.model.modes import derive_folder_mask
 from gossipcache.model.path_filter import ALL_PATHS, PathFilter
 from gossipcache.model.results import ClusterEntry
 from gossipcache.protocol.listing import MAX_NAME_BYTES
@@ -60,6 +62,17 @@ def plan_layout(folder: Folder, path_filter: PathFilter) -> Layout:
         if member.path in (parents if member.entry.kind == "tree" else directories):
             raise _make_name_error(member.entry, "other names continue it with a slash")
     return Layout(members, sorted(directories), parents)
+
+
+def derive_directory_masks(members: Iterable[Member]) -> dict[str, int]:
+    """Return the mask of each directory that has members below it. The root's path is empty."""
+    file_masks = defaultdict[str, set[int]](set)
+    for member in members:
+        path = member.path
+        while path:
+            path = path.rpartition("/")[0]
+            file_masks[path].add(member.entry.mask)
+    return {path: derive_folder_mask(masks) for path, masks in file_masks.items()}
 
 
 def list_parents(paths: Iterable[str]) -> set[str]:

@@ -1,0 +1,28 @@
+"""Read POSIX ACLs, which Linux keeps in extended attributes; see acl(5)."""
+
+from __future__ import annotations
+
+import errno
+import os
+import struct
+
+from gossipcache.model.modes import Acl
+
+ACCESS_ACL = "system.posix_acl_access"
+DEFAULT_ACL = "system.posix_acl_default"
+
+_HEADER_BYTES = 4
+_NO_ACL_ERRNOS = frozenset(
+    (errno.ENODATA, errno.EOPNOTSUPP, errno.ENOSYS, errno.ENOENT, errno.ENOTDIR)
+)
+
+
+def read_acl(file: str | int, attribute: str = ACCESS_ACL, *, follow_symlinks: bool = True) -> Acl:
+    """Return the ACL of a path or a descriptor. It is empty if there is none, or no such file."""
+    try:
+        data = os.getxattr(file, attribute, follow_symlinks=follow_symlinks)
+    except OSError as error:
+        if error.errno in _NO_ACL_ERRNOS:
+            return ()
+        raise
+    return tuple(struct.iter_unpack("<HHI", data[_HEADER_BYTES:]))
