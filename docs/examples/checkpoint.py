@@ -24,16 +24,17 @@ fsspec.config.conf["gossipcache"] = {"copies": 2}
 
 
 def save_checkpoint(model: torch.nn.Module, optimizer: torch.optim.Optimizer, step: int) -> None:
-    dcp.save(build_state(model, optimizer), checkpoint_id=f"gossipcache://{RUN}/{step}")
+    dcp.save(build_state(model, optimizer), checkpoint_id=f"gossipcache://{RUN}/step-{step}")
 
 
 def find_newest_whole_step(cache: Cache) -> int:
     """Return the last step whose checkpoint is finished and can be read, or 0."""
     # Rank 0 writes .metadata after all shards, so an interrupted save does not have one.
-    names = [entry.name for entry in cache.list(f"{RUN}/") if entry.name.endswith("/.metadata")]
-    for step in sorted((int(name.split("/")[-2]) for name in names), reverse=True):
+    paths = [entry.name.removeprefix(f"{RUN}/step-") for entry in cache.list(f"{RUN}/step-")]
+    steps = [int(path.split("/")[0]) for path in paths if path.endswith("/.metadata")]
+    for step in sorted(steps, reverse=True):
         try:
-            cache.stat(f"{RUN}/{step}/")
+            cache.stat(f"{RUN}/step-{step}/")
         except FolderUnavailable as error:
             print(f"skipping step {step}: {error.message}", file=sys.stderr)
         else:
@@ -49,7 +50,7 @@ def restore_checkpoint(model: torch.nn.Module, optimizer: torch.optim.Optimizer)
     (step,) = steps
     if step:
         state = build_state(model, optimizer)
-        dcp.load(state, checkpoint_id=f"gossipcache://{RUN}/{step}")
+        dcp.load(state, checkpoint_id=f"gossipcache://{RUN}/step-{step}")
         set_state_dict(
             model, optimizer, model_state_dict=state["model"], optim_state_dict=state["optimizer"]
         )

@@ -249,7 +249,8 @@ def delete_command(
 
     With --prefix, the command always prompts on a terminal. If the listing may be incomplete, it
     deletes nothing and exits with code 5. For --keep-last, each tag of a name counts as one, and so
-    does each folder that the prefix selects, such as run-7/step-3/.
+    does each folder that the prefix selects, such as run-7/step-3/. They must be of one series.
+    What cannot be read now is kept, and does not count.
     """
     if prefix is not None:
         if task is not None or flags["local"] or flags["force"]:

@@ -29,8 +29,10 @@ def load_definition(name, **names):
 
 def save_checkpoint(nodes, step, copies):
     for rank, node in enumerate(nodes):
-        node.import_bytes(b"%d %d" % (step, rank), f"run-7/{step}/__{rank}_0.distcp", copies=copies)
-    nodes[0].import_bytes(b"metadata", f"run-7/{step}/.metadata", copies=copies)
+        node.import_bytes(
+            b"%d %d" % (step, rank), f"run-7/step-{step}/__{rank}_0.distcp", copies=copies
+        )
+    nodes[0].import_bytes(b"metadata", f"run-7/step-{step}/.metadata", copies=copies)
 
 
 def test_commands_and_loader_work_in_cluster_of_two(tmp_path, monkeypatch):
@@ -60,7 +62,7 @@ def test_resume_skips_unfinished_and_broken_checkpoints():
         assert find_newest_whole_step(nodes[0]) == 0
         save_checkpoint(nodes, 9, copies=2)
         save_checkpoint(nodes, 10, copies=1)
-        nodes[0].import_bytes(b"shard", "run-7/11/__0_0.distcp")
+        nodes[0].import_bytes(b"shard", "run-7/step-11/__0_0.distcp")
         assert find_newest_whole_step(nodes[0]) == 10
         nodes[2].kill()
         assert find_newest_whole_step(nodes[0]) == 9

@@ -208,7 +208,7 @@ def test_checkpoint_restores_exactly_when_node_has_died(cluster: Cluster, stack:
     transcript.add_heading("Two ranks on different nodes save a checkpoint after each step.")
     _, saved = run_ranks([first, second], steps=2, line_count=2)
     with Cache(second.home.path) as cache:  # The restore must skip an interrupted save.
-        cache.import_bytes(b"shard", "run-7/3/__1_0.distcp")
+        cache.import_bytes(b"shard", "run-7/step-3/__1_0.distcp")
 
     transcript.add_heading("The node of rank 0 is killed, and a new node takes its place.")
     first.kill()

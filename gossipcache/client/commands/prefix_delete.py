@@ -11,7 +11,8 @@ from gossipcache.client.commands.batches import (
     run_concurrently,
     run_remaining,
 )
-from gossipcache.client.commands.folder_listing import is_marker, require_complete
+from gossipcache.client.commands.folder_listing import require_complete
+from gossipcache.client.commands.retention import select_kept
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import (
     Conflict,
@@ -21,7 +22,6 @@ from gossipcache.errors import (
     UsageError,
     from_code,
 )
-from gossipcache.model.ids import is_sha256_cid
 from gossipcache.model.results import ClusterEntry, DeleteResult, PrefixDeleteResult
 from gossipcache.requests import (
     MAX_BATCH_ENTRIES,
@@ -41,31 +41,10 @@ def plan_deletion(client: ControlClient, prefix: str, keep_last: int) -> PrefixD
         raise UsageError(f"invalid number of entries to keep: {keep_last}", "pass 0 or more")
     listing = client.list_cluster_tasks(prefix)
     tasks = sorted(require_complete(listing, prefix), key=lambda task: task.last_change)
-    # An image that was pushed by its digest is no version of a tag, so it must not displace one.
-    # Nor must an empty folder, which a save that was interrupted leaves behind.
-    versions = [task for task in tasks if not (_is_image_by_digest(task) or is_marker(task))]
-    newest = list(dict.fromkeys(_identify_unit(task, prefix) for task in reversed(versions)))
-    kept_units = set(newest[:keep_last])
-    if keep_last:
-        kept_units.update(
-            _identify_unit(task, prefix) for task in filter(_is_image_by_digest, tasks)
-        )
-    deleted = tuple(task for task in tasks if _identify_unit(task, prefix) not in kept_units)
-    kept = tuple(task for task in tasks if _identify_unit(task, prefix) in kept_units)
+    spared = select_kept(client, tasks, prefix, keep_last)
+    deleted = tuple(task for task in tasks if task not in spared)
+    kept = tuple(task for task in tasks if task in spared)
     return PrefixDeleteResult(deleted, kept, dry_run=True, degraded=listing.degraded)
-
-
-def _is_image_by_digest(task: ClusterEntry) -> bool:
-    return task.kind == "index" and is_sha256_cid(task.tag)
-
-
-def _identify_unit(task: ClusterEntry, prefix: str) -> tuple[str, str]:
-    """Return what `keep_last` counts `task` as: its folder that `prefix` selects, or itself.
-
-    A folder is as new as its newest entry, so the `keep_last` newest entries always stay.
-    """
-    end = task.name.find("/", len(prefix))
-    return (task.name, task.tag) if end < 0 else (task.name[: end + 1], "")
 
 
 def run_deletion(

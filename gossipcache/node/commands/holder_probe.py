@@ -29,10 +29,12 @@ async def probe_nodes(
     grace_s: float,
     *,
     has_response: bool = False,
+    spares_slow: bool = True,
 ) -> tuple[ParentFault, ...]:
     """Return the `nodes` that are unreachable.
 
     After the first response, or at once with `has_response`, the others get only `grace_s` more.
+    With `spares_slow`, a silent node is not among them if it is known to be slow.
     """
     if not nodes:
         return ()
@@ -54,7 +56,7 @@ async def probe_nodes(
             nursery.start_soon(probe, node)
     # The probe is too short for a slow holder. Whether that is alive is left to the gossip.
     for node in filter(transport.round_trips.is_slow, nodes):
-        if faults.get(node) == "silent":
+        if spares_slow and faults.get(node) == "silent":
             del faults[node]
     now = trio.current_time()
     return tuple(ParentFault(node, cause, now) for node, cause in faults.items())
