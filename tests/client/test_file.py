@@ -48,7 +48,9 @@ def test_writer_streams_content_and_publishes_on_close(
         assert (file.tell(), daemon.read_all()) == (len(LARGE) + 5, {})
     file.close()
     assert daemon.read_all() == {("x", "v1"): b"a" + LARGE + numbers.tobytes()}
-    expected = ImportRequest(None, "x", "v1", pin=True, replace=True, spares_directory=True)
+    expected = ImportRequest(
+        None, "x", "v1", pin=True, replace=True, strict=True, spares_directory=True
+    )
     assert imports.requests == [expected]
     assert file.result is not None
     assert file.result.size == len(LARGE) + 5
@@ -123,7 +125,7 @@ def test_writer_says_so_on_stderr_when_never_closed(daemon: EmbeddedDaemon) -> N
         files = fsspec.filesystem("gossipcache", home=sys.argv[1])
         cache.open("dropped", "wb").write(b"data")
         cache.open("text", "w").write("data")
-        files.open("compressed", "w", compression="gzip").write("data")
+        files.open("unwritten", "w")
         files.open("uncommitted", "wb", autocommit=False).close()
         files.transaction.files.clear()
         cache.open("closed", "w").close()
@@ -136,7 +138,6 @@ def test_writer_says_so_on_stderr_when_never_closed(daemon: EmbeddedDaemon) -> N
     stderr = subprocess.run(command, capture_output=True, text=True, check=True).stderr
     named = sorted(line.split("'")[1] for line in stderr.splitlines())
     assert named == [
-        "compressed",
         "dropped",
         "exited",
         "exited too",
@@ -144,6 +145,7 @@ def test_writer_says_so_on_stderr_when_never_closed(daemon: EmbeddedDaemon) -> N
         "log",
         "text",
         "uncommitted",
+        "unwritten",
     ]
     assert daemon.read_all() == {("closed", ""): b""}
 

@@ -48,6 +48,16 @@ def test_duckdb_reads_each_version_of_file(databases, suffix):
         assert reader.execute(f"select sum(price) from '{url}'").fetchone() == (sum(range(count)),)
 
 
+def test_duckdb_restores_database_that_was_exported_over_an_earlier_backup(databases):
+    writer, reader = databases
+    url = "gossipcache://duckdb/backup"
+    for table in ("prices", "orders"):
+        writer.execute(f"create table {table} as select range as amount from range(100)")
+        writer.execute(f"export database '{url}'")
+    reader.execute(f"import database '{url}'")
+    assert reader.execute("show tables").fetchall() == [("orders",), ("prices",)]
+
+
 def test_duckdb_overwrites_and_reads_partitions(databases):
     writer, reader = databases
     url = "gossipcache://duckdb/sales"

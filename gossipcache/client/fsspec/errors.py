@@ -47,7 +47,10 @@ def translate_errors(path: str) -> Iterator[None]:
         translated = translate_error(error, path)
         if translated is error:
             raise
-        raise translated from error
+        try:
+            raise translated from error
+        finally:
+            del translated  # A reference cycle would keep the caller's dropped files unpublished.
 
 
 def translate_error(error: GossipcacheError, path: str) -> Exception:

@@ -8,12 +8,13 @@ import io
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
-from weakref import ref
+from typing import TYPE_CHECKING, Any
+from weakref import finalize, ref
 
 from fsspec.spec import AbstractFileSystem
 
 from gossipcache.client.fsspec.appends import Append, find_appendable
+from gossipcache.client.fsspec.dropped_files import DropWatch, settle_dropped
 from gossipcache.client.fsspec.errors import translate_write_errors
 from gossipcache.client.library.file import (
     WRITE_BUFFER_BYTES,
@@ -24,6 +25,7 @@ from gossipcache.client.library.file import (
 from gossipcache.client.transport.warnings import warning_handler
 from gossipcache.errors import (
     Conflict,
+    GossipcacheError,
     Interrupted,
 )
 from gossipcache.model.results import ImportResult
@@ -69,13 +71,16 @@ class CompressedWriter(io.BufferedIOBase):
         self.close()
 
     def __del__(self) -> None:
-        # The base class would close the file, and so publish it although it may be incomplete.
+        if self._has_wrapper and not self.closed:
+            # A wrapper that is dropped closes us. This one may still have text, and comes too late.
+            self._file.abandon()
+        # The base class would close the file, but that decides for itself once it is dropped.
         self._dealloc_warn(self)
         self._compressor.close()
 
 
 class FileWriter(EntryWriter):
-    """An `EntryWriter` that raises the built-in exceptions.
+    """An `EntryWriter` that raises the built-in exceptions, and is published if it is dropped.
 
     A block of `fsspec.open` ends by asking for `closed`, flushing and closing. That flush passes on
     no text, so `close` goes by the state before the question.
@@ -83,12 +88,49 @@ class FileWriter(EntryWriter):
 
     blocksize = WRITE_BUFFER_BYTES
     _had_pending_text = False
+    _was_written = False
+    _loss_report: finalize[..., Any]
+    _watch: DropWatch | None = None
+    """None in a transaction, which decides about its files."""
     compressor: ref[io.BufferedIOBase] | None = None
 
     def attach(self, fs: AbstractFileSystem, path: str, mode: str) -> None:
         """Set the attributes that all of fsspec's files have."""
         self.fs, self.path, self.mode = fs, path, mode
         self.full_name = fs.unstrip_protocol(path)
+        # In a reference cycle, a report that is tied to the file itself would precede `__del__`.
+        if self._autocommit and (detached := self._loss_report.detach()):
+            _, report, arguments, _ = detached
+            self._watch = DropWatch(self, self._find_node)
+            self._loss_report = finalize(self._watch, report, *arguments)
+
+    def abandon(self) -> None:
+        """Keep the file from being published unless it is closed."""
+        if self._watch is not None:
+            self._watch.abandon()
+
+    def __del__(self) -> None:
+        if sys.exception() not in (None, self._error_at_open):
+            self.abandon()
+        if not self._is_finished:
+            settle_dropped(self)
+
+    def settle_unclosed(self) -> None:
+        """Publish a file that nobody will close, or discard it and say so on stderr."""
+        # In `open(…).write(compute())`, a failure drops the file before anyone can hear of it.
+        is_whole = self._was_written and not self._has_failed
+        if is_whole and self._watch is not None and self._watch.may_publish:
+            try:
+                self.commit()
+            except (GossipcacheError, OSError) as error:
+                print(f"gossipcache: cannot close {self.name!r}: {error}", file=sys.stderr)
+        self._loss_report()
+        self.discard()
+
+    def discard(self) -> None:
+        super().discard()
+        if self._watch is not None:
+            self._watch.end()
 
     @property
     def loc(self) -> int:
@@ -106,7 +148,7 @@ class FileWriter(EntryWriter):
         return super().closed
 
     def write(self, buffer: ReadableBuffer, /) -> int:
-        self._had_pending_text = False
+        self._had_pending_text, self._was_written = False, True
         return super().write(buffer)
 
     def _find_wrappers(self) -> list[io.TextIOWrapper]:
@@ -146,7 +188,10 @@ class FileWriter(EntryWriter):
 
     def _send(self, data: ReadableBuffer) -> PendingImport:
         with self._translate_errors():
-            return super()._send(data)
+            upload = super()._send(data)
+        if self._watch is not None and upload not in self._watch.needed:
+            self._watch.needed.append(upload)
+        return upload
 
     @contextmanager
     def _translate_errors(self) -> Iterator[None]:
