@@ -25,7 +25,7 @@ from gossipcache.errors import GossipcacheError, QuorumLost, TimedOut, TooFewCop
 from gossipcache.testing import LocalNode, cluster
 from tests.e2e.cluster import wait_until
 from tests.gateway.conftest import GatewayClient, GatewayResponse
-from tests.gateway.oci.test_api import digest_of
+from tests.gateway.oci.test_api import IMAGE, digest_of, make_manifest
 from tests.gateway.s3.test_api import xml_texts
 from tests.gateway.s3.test_multipart import complete
 from tests.gateway.test_no_quorum import SETTINGS, wait_until_degraded
@@ -228,8 +228,11 @@ def test_write_fails_and_is_stored_once_when_other_machines_are_full(
 
     table = prepare(beside_full_machines, tmp_path)
     check_rows(subtests, check, table)
-    _, writer = table["WebDAV PUT"]
-    writer.request("PUT", "/cache/build-cache/disposable", writer.content)
+    _, writer = table["registry"]
+    manifest = make_manifest(digest_of(writer.content))
+    with pytest.raises(TooFewCopies):  # The client tries again, and skips the layer that exists.
+        writer.request("PUT", "/v2/app/manifests/v1", manifest, {"Content-Type": IMAGE})
+    writer.request("PUT", "/cache/build-cache/disposable", os.urandom(SIZE))
 
 
 def test_write_succeeds_in_cluster_of_one(subtests: pytest.Subtests, tmp_path: Path) -> None:

@@ -7,6 +7,8 @@ module what that means, and no interface decides it for itself.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from gossipcache.dht.records.client import RecordClient
 from gossipcache.errors import (
     GossipcacheError,
@@ -18,6 +20,7 @@ from gossipcache.errors import (
 )
 from gossipcache.model.ids import NodeId
 from gossipcache.node.copies.replicator import CopyGoal, Replicator
+from gossipcache.protocol.manifest import SignedManifest
 
 
 def may_skip_quorum(records: RecordClient, *, is_strict: bool) -> bool:
@@ -46,6 +49,24 @@ def find_shortage_error(replicator: Replicator, goal: CopyGoal) -> TooFewCopies 
         f"cannot make {goal.count} copies of {manifest.display_name}: it is stored with only"
         f" {len(goal.counted_holders)} ({replicator.format_causes(causes)})"
     )
+
+
+async def require_copies(replicator: Replicator, manifests: Sequence[SignedManifest]) -> None:
+    """Complete the copies of stored content that a strict write builds on, or raise `TooFewCopies`.
+
+    A client that repeats a failed push skips the layers that exist, and would succeed without them.
+    """
+    replicated = {signed.task_id: signed for signed in manifests if signed.manifest.copies > 1}
+    found = await replicator.scheduler_client.find_copies(replicated, only_counted=True)
+    goals = [
+        CopyGoal(replicated[task_id], replicated[task_id].manifest.copies, holders)
+        for task_id, holders in found.items()
+        if holders  # Otherwise no machine could get a copy, however much room it has.
+    ]
+    await replicator.ensure_copies(goals)
+    for goal in goals:
+        if error := find_shortage_error(replicator, goal):
+            raise error
 
 
 def _list_refusals(replicator: Replicator, goal: CopyGoal) -> dict[NodeId, str]:
