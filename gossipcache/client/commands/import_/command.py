@@ -26,14 +26,21 @@ def import_path(
     request: ImportRequest,
     on_progress: ProgressCallback | None = None,
     path_filter: PathFilter = ALL_PATHS,
+    *,
+    may_open: bool = True,
 ) -> ImportResult:
     """Import the file or directory at `request.path`, resolving the path in this process.
 
     A regular file is passed as a descriptor unless it is small, and anything else is streamed.
+    With `may_open`, a regular file that replaces an entry has only its own mask.
     Raises `UsageError` if the path does not exist.
     """
     started = time.monotonic()
-    result = _send_path(client, request, mark_errors(on_progress), path_filter)
+    source = ImportSource.from_path(str(request.path))
+    is_replacing = request.replace or request.if_digest not in (None, "none")
+    if may_open and is_replacing and source.is_regular_file:
+        request = replace(request, may_open=True)
+    result = _send_path(client, request, source, mark_errors(on_progress), path_filter)
     # The node's time leaves out our scan, which is most of the work for many small files.
     return replace(result, seconds=time.monotonic() - started)
 
@@ -41,10 +48,10 @@ def import_path(
 def _send_path(
     client: ControlClient,
     request: ImportRequest,
+    source: ImportSource,
     on_progress: ProgressCallback | None,
     path_filter: PathFilter,
 ) -> ImportResult:
-    source = ImportSource.from_path(str(request.path))
     path_filter.check_applicable(source.path, is_directory=source.is_directory)
     if source.is_directory:
         # Imported here because only directories need the slow hashing and encoding modules.
