@@ -8,7 +8,8 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from gossipcache.errors import UsageError
-from gossipcache.system.text import read_typed_text, strip_quotes
+from gossipcache.model.path_filter import parse_pattern
+from gossipcache.system.text import read_typed_text
 
 Paths = str | os.PathLike[str] | Iterable[str | os.PathLike[str]]
 """One path, or several."""
@@ -24,20 +25,15 @@ def read_exclude_files(paths: Paths) -> Iterator[str]:
         # A pattern may contain a carriage return, as the name of a folder's icon does on macOS.
         line_end = "\r?\n" if "\n" in text else "\r"
         for number, line in enumerate(re.split(line_end, text), 1):
-            if line and not line.lstrip().startswith("#"):
-                _check_pattern(line, f"line {number} of {path}")
-                yield line
+            content = line.replace("\ufeff", "").strip()  # Joined files have several marks.
+            if content and not content.startswith("#"):
+                yield _parse_line(line, f"line {number} of {path}")
 
 
-def _check_pattern(line: str, source: str) -> None:
-    """Refuse what Git takes literally, because the files that the user meant would be sent."""
+def _parse_line(line: str, source: str) -> str:
     if re.search(r"\s#", line):
         raise UsageError(
             f"invalid {source}: a comment follows the pattern",
             "move the comment to a line of its own, or write \\# to match a #",
         )
-    if strip_quotes(line.strip()) != line.strip():
-        raise UsageError(
-            f"invalid {source}: the pattern is in quotes",
-            "remove the quotes, or put a backslash before the first to match them",
-        )
+    return parse_pattern(line, source)

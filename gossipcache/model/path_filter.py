@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from functools import lru_cache
 from itertools import accumulate
+from pathlib import PurePath
 
 from msgspec import Struct
 
@@ -19,6 +20,39 @@ Patterns = str | Iterable[str]
 # `logs/a.tmp` despite `*.tmp`. Git matches each level on its own. To do the same, we end both the
 # pattern and the path with a mark that no file name contains.
 _DIRECTORY_MARK, _FILE_MARK, _ANY_MARK = "\0d", "\0f", "\0?"
+_PADDING = r"(?:[^\S\r\n]|[\u200b\ufeff])"
+"""What an editor does not show. A carriage return ends the name of a folder's icon on macOS."""
+_FOREIGN_SYNTAX = {
+    r"^([-+]\S?|--(ex|in)clude\S*|exclude|include)\s|^--(ex|in)clude=": (
+        "it is a rule or an option of rsync",
+        "write only the pattern to skip; in a file, a later line !PATTERN makes an exception",
+    ),
+    r"""^["'“‘].*["'”’],?$""": (
+        "it is in quotes",
+        "remove the quotes, or put a backslash before the first to match them",
+    ),
+    r"[\n\0]|\r[^\r\]]|(?<!\\),(\s|[.*]|$)|^\*?\.\S+\s+\*?\.": (
+        "it is a list of patterns",
+        r"give each pattern separately, or write \, to match a comma",
+    ),
+    r"(?<!\\)\{.*,.*\}": (
+        "braces are not expanded",
+        r"give each pattern separately, or write \{ to match a brace",
+    ),
+    r"^\^|^\.\*\\\.|\w\$$": (
+        "it is a regular expression",
+        "use the wildcards *, ** and ?, as in *.log",
+    ),
+    r"[\w.:]\\[\w.]|^[^/]*\w\\\*": (
+        "a backslash does not separate directories",
+        r"use / for that, and \\ to match a backslash",
+    ),
+    r"^(~|\$HOME|\$PWD|\$\{\w+\})/|(^|/)\.\.(/|$)": (
+        "it is no path inside the transferred directory",
+        "start from the top of that directory, as in /config/secrets",
+    ),
+}
+"""The cause and the hint for what Git takes literally, so that it would match nothing."""
 
 
 class PathFilter(Struct, frozen=True, omit_defaults=True):
@@ -58,6 +92,34 @@ class PathFilter(Struct, frozen=True, omit_defaults=True):
         """Return whether `path` is excluded whatever its type, so that it needs no stat(2)."""
         return all(self.is_excluded(path, is_directory=value) for value in (False, True))
 
+    def check_relative(
+        self, root: PurePath, selected: Collection[str], is_present: Callable[[str], bool]
+    ) -> None:
+        """Raise `UsageError` if a pattern misses a path because it starts with that of `root`.
+
+        A shell completes `project/.env`, and tar and rsync understand it.
+
+        Args:
+            selected: The paths that this filter has selected in the directory `root`.
+            is_present: Tells whether `root` has an entry with a name, selected or not.
+        """
+        starts = ["/".join(root.parts[index:]) + "/" for index in range(1, len(root.parts))]
+        for line in self.exclude:
+            glob = line.removeprefix("/")
+            start = next(filter(glob.startswith, starts), None)
+            if start is None:
+                continue
+            rest = glob.removeprefix(start)
+            if not rest.strip("*"):  # Nobody means to skip all of `root`.
+                continue
+            if is_present(start.partition("/")[0]):  # A package may have the name of its project.
+                continue
+            meant = PathFilter(exclude=(f"/{rest}",))
+            if any(meant.is_excluded(path, is_directory=False) for path in selected):
+                raise UsageError(
+                    f"invalid pattern {line!r}: patterns start inside {root}", f"write '/{rest}'"
+                )
+
     def check_applicable(self, name: str, *, is_directory: bool) -> None:
         """Raise `UsageError` if there are patterns, but `name` is not a directory."""
         if self.has_patterns and not is_directory:
@@ -69,14 +131,40 @@ class PathFilter(Struct, frozen=True, omit_defaults=True):
 
 def escape_path(path: str) -> str:
     """Return a printable pattern for the relative `path`."""
-    escaped = re.sub(r"[\\*?\[]| $", r"\\\g<0>", path)
+    escaped = re.sub(r"[\\*?\[{,]|[ $]$", r"\\\g<0>", path)
     printable = "".join(char if char.isprintable() else "?" for char in escaped)
     return f"/{printable}"
 
 
+def parse_pattern(text: str, subject: str) -> str:
+    """Return the `.gitignore` line that a user means. Every typed pattern passes through here.
+
+    Padding and `./` are understood. Raises `UsageError`, which calls the text `subject`, for the
+    syntax of another tool: the files that the user meant to skip would be transferred.
+    """
+    line = _strip_padding(text)
+    negation = "!" if line.startswith("!") else ""
+    glob = line.removeprefix(negation)
+    for syntax, (cause, hint) in _FOREIGN_SYNTAX.items():
+        if re.search(syntax, glob):
+            raise UsageError(f"invalid {subject}: {cause}", hint)
+    # As in a path, `./a` is `/a`, and `a//b` and `a/./b` are `a/b`.
+    line = negation + re.sub(r"(^\.)?/(\.?/)*", "/", glob)
+    try:
+        _compile_line(line)
+    except UsageError as error:
+        raise UsageError(f"invalid {subject}: it is malformed", error.hint) from None
+    return line
+
+
+def _strip_padding(text: str) -> str:
+    return re.sub(rf"(\\.)|^{_PADDING}+|{_PADDING}+$", r"\1", text)
+
+
 def _convert_to_lines(patterns: Patterns) -> tuple[str, ...]:
     lines = []
-    for pattern in [patterns] if isinstance(patterns, str) else patterns:
+    for text in [patterns] if isinstance(patterns, str) else patterns:
+        pattern = _strip_padding(text)
         if pattern.startswith("!"):
             raise UsageError(
                 f"invalid pattern: {pattern!r}",
@@ -84,7 +172,7 @@ def _convert_to_lines(patterns: Patterns) -> tuple[str, ...]:
             )
         if pattern.startswith("#"):
             pattern = "\\" + pattern
-        lines.append(re.sub(r"^\./", "/", pattern))
+        lines.append(parse_pattern(pattern, f"pattern {text!r}"))
     return tuple(lines)
 
 
