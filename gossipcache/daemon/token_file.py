@@ -15,6 +15,7 @@ import trio
 
 from gossipcache.errors import UsageError
 from gossipcache.gateway.auth import PERMISSIONS, Token
+from gossipcache.model.prefixes import check_prefix
 from gossipcache.system.text import decode_typed_text, split_words, strip_quotes
 
 MIN_TOKEN_LENGTH = 16
@@ -114,6 +115,8 @@ def _parse_options(words: Iterable[str], source: str) -> dict[str, str]:
             )
         if not value.isprintable():
             raise UsageError(f"invalid {source}: the {key} is not UTF-8 text", "save it as UTF-8")
+        if key == "prefix":
+            check_prefix(value, f"prefix in {source}")
         options[key] = value
     return options
 

@@ -23,6 +23,7 @@ from gossipcache.dht.membership.service import MembershipService
 from gossipcache.errors import NotFound, NotPermitted, UsageError
 from gossipcache.model.hints import format_command
 from gossipcache.model.ids import Address, NodeId, is_invite_id
+from gossipcache.model.prefixes import check_prefix
 from gossipcache.model.results import ClusterInfo, GrantInfo, InviteInfo, NamedNode
 from gossipcache.node.audit import AuditLog
 from gossipcache.node.cluster.policy_sync import PolicyService
@@ -225,3 +226,4 @@ def _check_prefixes(role: InviteRole, prefixes: Sequence[str]) -> None:
             raise UsageError(
                 f"invalid prefix {prefix!r}: expected 1 to {MAX_PREFIX_BYTES} printable bytes"
             )
+        check_prefix(prefix, f"prefix {prefix!r}")
