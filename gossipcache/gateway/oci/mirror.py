@@ -59,11 +59,11 @@ class _Description(msgspec.Struct):
 
 
 class _TagPage(msgspec.Struct):
-    tags: list[str] | None = None
+    tags: list[str] | None
 
 
 class _ReferrerPage(msgspec.Struct):
-    manifests: list[JsonObject] | None = None
+    manifests: list[JsonObject] | None
 
 
 class _Error(msgspec.Struct):
@@ -151,14 +151,13 @@ class RegistryMirror(OriginClient):
         return RegistryDenied(reason.code, message, hint)
 
     async def _list[T](self, name: str, endpoint: str, kind: type[T]) -> list[T]:
+        """Ask the registry, even during an outage. An old list would lack the newest images."""
         name = self._expand_name(name)
-
-        async def fetch() -> bytes:
-            path = f"/v2/{name}/{endpoint}"
-            return msgspec.json.encode(await self.read_json_pages(path, self._get_auth(name), kind))
-
-        data = await self._responses.revalidate(("oci", self.address, name, endpoint), fetch)
-        return decode_json(data, list[kind])  # type: ignore[valid-type]
+        pages = await self.read_json_pages(f"/v2/{name}/{endpoint}", self._get_auth(name), kind)
+        # Gateways of the previous release repeat this entry, so it must not fall behind.
+        key = ("oci", self.address, name, endpoint)
+        await self._responses.update(key, msgspec.json.encode(pages))
+        return pages
 
     async def _describe(self, name: str, kind: str, reference: str) -> bytes:
         """Look up a digest, size and type. Docker Hub does not count a HEAD request as a pull."""

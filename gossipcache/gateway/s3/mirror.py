@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import re
 from base64 import b64decode
 from collections.abc import Mapping
@@ -226,23 +225,23 @@ class BucketMirror(OriginClient):
             )
         params = sorted(item for item in request.query.items() if item[0] in _LISTING_PARAMS)
         path = f"/{self.bucket}?{urlencode(params, quote_via=quote)}".removesuffix("?")
-
-        async def fetch() -> bytes:
-            document, _ = await self.read(path, self._auth)
-            await self._remember_listing(document, is_encoded="encoding-type" in request.query)
-            return document
-
-        # A sync deletes the files that an old listing lacks, so only an outage justifies one.
-        key = ("s3", self.address, path)
-        document = await self._responses.revalidate(key, fetch, max_delay_s=math.inf)
+        # A sync deletes the files that an old listing lacks, so none is repeated during an outage.
+        document, _ = await self.read(path, self._auth)
+        for item in await self._parse_listing(document):
+            key = item.get("Key", "")
+            if "encoding-type" in request.query:
+                key = unquote_plus(key)
+            self._listed_etags[quote(f"/{self.bucket}/{key}")] = item.get("ETag", "").strip('"')
         await request.exchange.respond(200, document, [XML_HEADER, SANDBOX_HEADER])
 
-    async def _remember_listing(self, document: bytes, *, is_encoded: bool) -> None:
-        with suppress(S3Error):  # The client gets the document, and reports what is wrong with it.
-            (objects,) = await self._workers.run(partial(parse_records, document, "Contents"))
-            for item in objects:
-                key = unquote_plus(item.get("Key", "")) if is_encoded else item.get("Key", "")
-                self._listed_etags[quote(f"/{self.bucket}/{key}")] = item.get("ETag", "").strip('"')
+    async def _parse_listing(self, document: bytes) -> list[dict[str, str]]:
+        """Return the objects in a listing. Clients would read any other XML as an empty one."""
+        parse = partial(parse_records, document, "ListBucketResult", "Contents")
+        with suppress(S3Error):
+            roots, objects = await self._workers.run(parse)
+            if roots:
+                return objects
+        raise self.make_invalid_response_error(f"no listing of {self.bucket}")
 
 
 def _select_checksum(headers: Mapping[str, str]) -> tuple[str, bytes] | None:
