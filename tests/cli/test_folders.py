@@ -17,6 +17,7 @@ from gossipcache.errors import Conflict, EntryNotFound, PartialFailure, TimedOut
 from gossipcache.model.results import ClusterTasks, NamedNode
 from tests.cli.conftest import RunCli
 from tests.embedded import EmbeddedDaemon
+from tests.folder_names import put_under_any_name
 
 pytestmark = pytest.mark.slow
 
@@ -95,8 +96,10 @@ def test_export_adds_nothing_when_a_file_differs(run: RunCli, cache: Cache) -> N
 @pytest.mark.parametrize(
     "path", ["../x", "/x", "y//x", "./x", "x\0", "x" * 256, "a/x", "x/", ".x.gossipcache-lock"]
 )
-def test_export_writes_nothing_when_a_name_has_no_path(cache: Cache, path: str) -> None:
-    cache.import_bytes(b"x", f"run/3/{path}")
+def test_export_writes_nothing_when_a_name_has_no_path(
+    daemon: EmbeddedDaemon, cache: Cache, path: str
+) -> None:
+    put_under_any_name(daemon, f"run/3/{path}", b"x")
     with pytest.raises(Conflict):
         cache.export("run/3/", "out")
     assert os.listdir() == ["home"]

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import re
+import shlex
 from pathlib import Path
 
 import pytest
 
 from gossipcache.errors import Conflict, EntryNotFound
+from gossipcache.model.hints import COMMAND_PATTERN
 from tests.cli.conftest import RunCli
 from tests.embedded import EmbeddedDaemon
+from tests.folder_names import put_under_any_name
 
 pytestmark = pytest.mark.slow
 
@@ -34,10 +38,30 @@ def test_reads_ignore_trailing_slash_but_delete_does_not(
 
 
 def test_name_that_ends_with_slash_stays_reachable(run: RunCli, daemon: EmbeddedDaemon) -> None:
-    daemon.put("model/", b"marker")
-    assert run("export", "model/", "-").out == "marker"
-    assert run("delete", "model/").code == 0
-    assert daemon.cache.exists("model")
+    put_under_any_name(daemon, "notes/", b"text")
+    assert run("export", "notes/", "-").out == "text"
+    assert run("mv", "notes/", "notes").code == 0
+    assert [entry.name for entry in daemon.cache.list("notes")] == ["notes"]
+
+
+@pytest.mark.parametrize("name", ["model/", "best/"])
+def test_name_is_refused_until_hint_is_followed_when_entry_hides_folder(
+    run: RunCli, daemon: EmbeddedDaemon, name: str
+) -> None:
+    daemon.put("best/inner/weights", b"new")
+    put_under_any_name(daemon, name, b"text")
+    for command in (("export", name, "out"), ("stat", name), ("mv", name, "new/"), ("pin", name)):
+        assert run(*command).code == Conflict.exit_code
+    with pytest.raises(Conflict):
+        daemon.cache.import_file("source/model", name, spread=True)
+    with pytest.raises(Conflict) as caught:
+        daemon.cache.get(name)
+
+    for arguments in re.findall(COMMAND_PATTERN, caught.value.hint or ""):
+        assert run(*shlex.split(arguments)).code == 0
+
+    assert run("export", name, "out").code == 0
+    assert (Path("saved").read_text(), Path("out/inner/weights").read_text()) == ("text", "new")
 
 
 def test_conflict_advises_delete_only_for_directory(run: RunCli) -> None:

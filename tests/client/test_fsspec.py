@@ -33,6 +33,7 @@ from gossipcache.requests import InviteRequest
 from gossipcache.testing import LocalNode, cluster
 from tests.embedded import EmbeddedDaemon, found_cluster, read_metrics
 from tests.fakes.nesting import allow_nested_names
+from tests.folder_names import put_under_any_name
 
 
 @pytest.fixture(scope="module")
@@ -794,13 +795,21 @@ def test_get_fetches_each_file_or_raises_when_two_need_one_path(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["/a", "d/", "d/a?tag=b"])
+@pytest.mark.parametrize("name", ["/a", "d/a?tag=b"])
 def test_find_raises_when_no_path_can_name_a_file(files: Any, node: LocalNode, name: str) -> None:
     node.import_bytes(b"", "marker/")
     assert files.find("", withdirs=True) == ["marker"]
     node.import_bytes(b"1", name)
     with pytest.raises(OSError, match="no path") as caught:
         files.find("")
+    assert caught.value.errno == errno.EINVAL
+
+
+@pytest.mark.slow
+def test_find_raises_when_stored_name_ends_with_slash(daemon: EmbeddedDaemon) -> None:
+    put_under_any_name(daemon, "d/", b"1")
+    with pytest.raises(OSError, match="no path") as caught:
+        CacheFileSystem(str(daemon.home.path), start=False).find("")
     assert caught.value.errno == errno.EINVAL
 
 

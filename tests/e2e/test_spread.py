@@ -246,10 +246,6 @@ def test_bad_input_is_refused_before_any_import(importer, tmp_path):
     with pytest.raises(Conflict):
         importer.import_file(source, spread=True, follow_links=True)
     importer.delete("data")
-    importer.import_bytes(b"hides the folder", "data/")
-    with pytest.raises(Conflict):
-        importer.import_file(source, spread=True, follow_links=True)
-    importer.delete("data/")
     assert importer.import_file(source, spread=True, follow_links=True).spread.files == 3
 
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from gossipcache.client.commands.folder_listing import Folder, check_unconstrained, list_folder
 from gossipcache.client.transport.api import ControlClient
-from gossipcache.errors import EntryNotFound, GossipcacheError, UsageError
+from gossipcache.errors import Conflict, EntryNotFound, GossipcacheError, UsageError
 from gossipcache.model.hints import format_command
 from gossipcache.model.ids import encode_task_name
 from gossipcache.model.results import ResolveResult
@@ -29,9 +29,9 @@ Connect = Callable[[], ControlClient]
 def find_target(connect: Connect, task: TaskQuery) -> TaskQuery | Folder:
     """Return the entry or the folder that `task` means. Only a trailing slash costs a request.
 
-    `NAME/` is the first of these that exists: an entry with content that has the slash in its name,
-    the directory `NAME`, a folder with a file in it, a marker. Otherwise it is `NAME`, which may be
-    a file. Raises `TimedOut` if the listing may be incomplete.
+    `NAME/` is the first of these that exists: the directory `NAME`, a folder with a file in it, an
+    entry that has the slash in its name. Otherwise it is `NAME`, which may be a file. Raises
+    `TimedOut` if the listing may be incomplete, and what `_check_hides_nothing` does.
     """
     encode_task_name(task.cid, "")  # A caller of the library may have passed any type.
     if not task.cid.endswith("/"):
@@ -39,12 +39,34 @@ def find_target(connect: Connect, task: TaskQuery) -> TaskQuery | Folder:
     client, stripped = connect(), strip_slash(task)
     literal = try_resolve(client, task)
     if literal is not None and literal.size:
+        _check_hides_nothing(client, task, literal)
         return task
     folder = _find_folder(client, task, try_resolve(client, stripped))
     if folder is not None:
         check_unconstrained(task)
         return folder
     return stripped if literal is None else task
+
+
+def _check_hides_nothing(client: ControlClient, task: TaskQuery, literal: ResolveResult) -> None:
+    """Raise `Conflict` if `task` may mean a folder or a directory, as well as the entry `literal`.
+
+    Only an earlier release can have stored content under a name that ends with a slash.
+    """
+    if task.digest is not None or task.version is not None:
+        return
+    namesake = try_resolve(client, strip_slash(task))
+    is_directory = namesake is not None and namesake.kind == "tree"
+    if not is_directory and all(item.name == task.cid for item in list_folder(client, task).files):
+        return
+    save = format_command(
+        "export", task.cid, "saved", tag=task.tag, options=("--digest", literal.digest)
+    )
+    delete = format_command("delete", task.cid, tag=task.tag)
+    raise Conflict(
+        f"cannot look up {task.display_name}: both a folder and an entry have that name",
+        f"save the entry with {save}, and then run {delete}, which keeps the folder",
+    )
 
 
 def _find_folder(
@@ -106,6 +128,7 @@ def check_has_versions(connect: Connect, task: TaskQuery, verb: str) -> None:
     client, stripped = connect(), strip_slash(task)
     literal = try_resolve(client, task)
     if literal is not None and literal.size:
+        _check_hides_nothing(client, task, literal)
         return
     namesake = try_resolve(client, stripped)
     if namesake is not None and _find_folder(client, task, namesake) is None:

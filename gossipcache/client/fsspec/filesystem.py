@@ -52,6 +52,7 @@ from gossipcache.client.fsspec.mixed_reads import (
     require_same_directories,
 )
 from gossipcache.client.fsspec.paths import (
+    check_file_path,
     join_tag,
     move_slash_behind_tag,
     refuse_tag,
@@ -299,6 +300,7 @@ class CacheFileSystem(StrictFileSystem):
             if not os.listdir(lpath):  # Otherwise fsspec calls us again for each file in it.
                 self.makedirs(rpath)
             return
+        check_file_path(rpath)
         open_mode, size = _to_open_mode(mode), os.path.getsize(lpath)
         callback.set_size(size)
         mask = find_inherited_mask(Path(lpath), Path(root or lpath))
@@ -389,6 +391,7 @@ class CacheFileSystem(StrictFileSystem):
     def cp_file(self, path1: str, path2: str, **options: Any) -> None:
         """Copy the file `path1` to the name `path2`."""
         refuse_tag(options)
+        check_file_path(path2)
         self.copy([path1], [path2])
 
     def copy(
@@ -529,6 +532,8 @@ class CacheFileSystem(StrictFileSystem):
         **options: Any,
     ) -> Any:
         """Open a file as fsspec does, except that closing a compressed one publishes it."""
+        if mode[:1] in ("w", "x", "a"):
+            check_file_path(path)
         method = get_compression(path, compression)
         if method is None or mode not in _WRITE_MODES:
             return super().open(path, mode, block_size, cache_options, method, **options)

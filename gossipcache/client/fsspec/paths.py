@@ -8,7 +8,7 @@ from typing import Any
 from urllib.parse import quote, unquote
 
 from gossipcache.errors import WrongType
-from gossipcache.model.ids import normalize_cid
+from gossipcache.model.ids import check_not_folder_name, normalize_cid
 
 TAG_PATTERN = r"\?tag=[^/]*"
 TAG_HINT = "put a tag into the path, as in gossipcache://NAME?tag=v1"
@@ -18,6 +18,11 @@ def refuse_tag(options: Mapping[str, object]) -> None:
     """Raise `WrongType`. fsspec ignores unknown arguments, so a write would hit another entry."""
     if "tag" in options:
         raise WrongType("invalid argument: tag", TAG_HINT)
+
+
+def check_file_path(path: str) -> None:
+    """Raise `UsageError` for a trailing slash. fsspec drops it, so a file would hide the folder."""
+    check_not_folder_name(str(path).partition("?tag=")[0])
 
 
 def move_slash_behind_tag(path: Any) -> Any:

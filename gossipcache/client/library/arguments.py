@@ -188,11 +188,12 @@ def to_import_requests(
     imports = []
     for file in files:
         if isinstance(file, tuple):
-            imports.append(ImportRequest(to_absolute_path(file[0]), file[1], **options))
+            path = to_absolute_path(file[0])
+            name = None if file[1] is None else choose_name(path, file[1], by_digest=False)
         else:
             path = to_absolute_path(file)
             name = choose_name(path, None, by_digest=by_digest)
-            imports.append(ImportRequest(path, name, **options))
+        imports.append(ImportRequest(path, name, **options))
     if options["replace"]:
         distinct_imports = dict.fromkeys(imports)  # A file may be listed twice.
         check_unique_names(distinct_imports, "pass (path, name) pairs whose names differ")

@@ -284,7 +284,7 @@ def test_sigv2_presigned_url_is_verified() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("key", ["a b+c%é&<>\"'", "a//b/", "/a", "../a", "k" * 1024, "é" * 512])
+@pytest.mark.parametrize("key", ["a b+c%é&<>\"'", "a//b", "/a", "../a", "k" * 1024, "é" * 512])
 def test_unusual_keys_round_trip(gateways: Gateways, key: str) -> None:
     one, two = gateways
     bucket = "any-key" + "-" * 55 + "b"
@@ -306,7 +306,7 @@ def test_list_objects_paginates_with_prefix_and_delimiter(gateways: Gateways) ->
     one, two = gateways
     keys = ["a", "b/", "b/1", "b/2", "c", "d/1", "d/2/3", "e"]
     for key in keys:
-        one("PUT", f"/s3/lists/{key}", key.encode())
+        one("PUT", f"/s3/lists/{key}", b"" if key.endswith("/") else key.encode())
 
     def pages(query: str, mark: str, next_mark: str) -> list[list[str]]:
         found, more = [], ""

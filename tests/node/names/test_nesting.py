@@ -95,7 +95,7 @@ def test_names_coexist_with_directory_when_they_hide_nothing(cache: Cache, model
     names = [("model/", ""), ("model//a", ""), ("model-2/config", ""), ("model/config", "v1")]
     cache.import_file(model)
     for name, tag in names:
-        cache.import_bytes(b"own", name, tag)
+        cache.import_bytes(b"" if name.endswith("/") else b"own", name, tag)
 
     (model / "config").write_bytes(b"second")
     cache.import_file(model, replace=True)

@@ -99,17 +99,24 @@ def _open_without_waiting(path: str, flags: int) -> int:
 def choose_name(path: PurePath | None, cid: str | None, *, by_digest: bool) -> str | None:
     """Return the name for an import, or None if the node is to name it by its digest.
 
-    `path` is absolute, or None for a stream. Raises `UsageError` unless exactly one name applies.
+    `path` is absolute, or None for a stream. As with `cp`, a file goes into the folder `cid` if
+    that ends with a slash. Raises `UsageError` unless exactly one name applies.
     """
     if cid is not None and by_digest:
         raise UsageError(f"cannot import {cid!r} by its digest", "omit the name or `by_digest`")
-    if cid is not None or by_digest:
-        return cid
+    if by_digest:
+        return None
     if path is None or not path.name or str(path).startswith(_DESCRIPTOR_PATHS):
-        raise UsageError(
-            f"cannot import {path or 'a stream'}: it has no name", "pass `name` or `by_digest=True`"
-        )
-    return path.name
+        if cid is None:
+            raise UsageError(
+                f"cannot import {path or 'a stream'}: it has no name",
+                "pass `name` or `by_digest=True`",
+            )
+        return cid
+    if cid is None:
+        return path.name
+    is_folder = isinstance(cid, str) and cid.endswith("/")  # Another type is reported later.
+    return cid + path.name if is_folder and os.path.isfile(path) else cid
 
 
 def check_unique_names(requests: Iterable[ImportRequest], hint: str) -> None:
