@@ -15,8 +15,9 @@ from operator import attrgetter
 
 from cachetools import LRUCache
 
-from gossipcache.errors import Busy, Conflict, EntryNotFound
-from gossipcache.gateway.objects import ObjectStore, format_etag
+from gossipcache.errors import Busy, Conflict, EntryNotFound, NotFound, NotPermitted
+from gossipcache.gateway.auth import current_token
+from gossipcache.gateway.objects import ObjectStore, check_name, format_etag, is_permitted
 from gossipcache.gateway.paths import MAX_CODE_POINT, PathInfo
 from gossipcache.model.ids import is_internal, list_parent_names
 from gossipcache.model.results import ClusterEntry, DirectoryFile
@@ -124,6 +125,41 @@ class PathLister:
         self._objects = objects
         self._files = LRUCache[tuple[str, str], Sequence[DirectoryFile]](MAX_CACHED_FILES, _weigh)
         """By the name and the digest of a directory."""
+
+    async def check_listable(self, prefix: str) -> None:
+        """Raise `NotPermitted` if the token may see only some paths that start with `prefix`.
+
+        A sync tool would delete its copies of the others.
+        """
+        check_name(prefix)
+        granted = current_token.get().prefix.removesuffix("/")
+        if not granted:
+            return
+        resolver = self._objects.node.services.resolver
+        if await resolver.find_directory(TaskQuery(granted), lambda name: not is_permitted(name)):
+            raise NotPermitted(
+                f"cannot list {prefix!r}: it is part of an imported directory, and the token is"
+                " confined to that part",
+                "use a token for the whole directory",
+            )
+
+    async def has_folder(self, name: str) -> bool:
+        """Return whether `name` is the root, a directory, or a folder with a marker or an entry."""
+        if not name or await self._objects.find(TaskQuery(f"{name}/")) is not None:
+            return True
+        return await self.has_entries(f"{name}/") or await self._is_directory(name)
+
+    async def _is_directory(self, path: str) -> bool:
+        """Return whether `path` is an imported directory or one inside it. Either may be empty."""
+        query = TaskQuery(path)
+        signed = await self._objects.find(query, is_path=True)
+        if signed is None or signed.manifest.kind != "tree":
+            return False
+        try:
+            async with self._objects.open(query, prefetch=False, resolved=signed) as reader:
+                return reader.kind == "tree"
+        except NotFound:
+            return False
 
     async def has_entries(self, prefix: str) -> bool:
         """Return whether any path starts with `prefix`."""

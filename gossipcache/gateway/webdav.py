@@ -1,7 +1,7 @@
 """Plain HTTP and a subset of WebDAV, for curl, pip and build caches.
 
 `/cache/PATH` is the file named `PATH`, and `/cache/cas/SHA256` the one named `sha256:SHA256`. A
-directory exists if it contains a file, or if the request path ends with a slash.
+folder exists if it has an entry, or the marker that MKCOL stores.
 """
 
 from __future__ import annotations
@@ -14,7 +14,16 @@ from urllib.parse import quote, unquote, urlsplit
 
 from msgspec.structs import replace
 
-from gossipcache.errors import Conflict, EntryNotFound, NotFound, NotPermitted, UsageError
+from gossipcache.errors import (
+    Conflict,
+    EntryNotFound,
+    NotFound,
+    NotPermitted,
+    PreconditionFailed,
+    QuorumLost,
+    UsageError,
+)
+from gossipcache.gateway.auth import current_token
 from gossipcache.gateway.context import FrontendContext
 from gossipcache.gateway.frontend import Frontend
 from gossipcache.gateway.listing import PathLister
@@ -30,12 +39,19 @@ from gossipcache.httpd.conditions import check_unchanged
 from gossipcache.httpd.exchange import Exchange
 from gossipcache.httpd.ranges import send_content
 from gossipcache.model.hints import format_command
-from gossipcache.model.ids import is_digest_cid, is_in_build_cache, list_parent_names, normalize_cid
+from gossipcache.model.ids import (
+    check_not_folder_name,
+    is_digest_cid,
+    is_in_build_cache,
+    list_parent_names,
+    normalize_cid,
+)
 from gossipcache.model.modes import split_mask
 from gossipcache.requests import CopyRequest, ImportRequest, TaskQuery
 from gossipcache.system.concurrency import map_concurrent
 
 URL_PREFIX = "/cache/"
+MAX_CONCURRENT_COPIES = 32
 HTML_HEADER = ("content-type", "text/html; charset=utf-8")
 XML_HEADER = ("content-type", "application/xml; charset=utf-8")
 ALLOW_HEADER = ("allow", "GET, HEAD, PUT, DELETE, OPTIONS, PROPFIND, MKCOL, COPY, MOVE")
@@ -69,13 +85,13 @@ class WebDavFrontend(Frontend):
             case "DELETE" if path and is_mutable:
                 await self._delete_collection(exchange, f"{path}/")
             case "COPY" | "MOVE" if path and (is_mutable or request.method == "COPY"):
-                await self._copy_file(exchange, path)
+                await self._handle_copy(exchange, path)
             case "OPTIONS":
                 await exchange.respond(200, b"", [ALLOW_HEADER, ("dav", "1")])
             case "PROPFIND":
                 await self._handle_propfind(exchange, path, names_file=names_file)
-            case "MKCOL":
-                await exchange.respond(201)
+            case "MKCOL" if is_mutable:
+                await self._make_collection(exchange, path)
             case _:
                 await exchange.respond(405, b"", [ALLOW_HEADER])
 
@@ -123,11 +139,35 @@ class WebDavFrontend(Frontend):
             request = replace(
                 request, replace=True, metadata=build_metadata(stored), **condition._asdict()
             )
-        if is_in_build_cache(path):
-            request = replace(request, retention="cache", ttl_s=CACHE_TTL_S)
         async with aclosing(exchange.iter_body()) as body:
-            result = await self.objects.put(request, body)
+            result = await self.objects.put(_limit_retention(request), body)
         await exchange.respond(201, b"", [("etag", format_etag(result.digest))])
+
+    async def _make_collection(self, exchange: Exchange, path: str) -> None:
+        """Handle MKCOL (RFC 4918, 9.3). Clients repeat it before each upload."""
+        needs_marker = True
+        with suppress(QuorumLost):  # A write may still be accepted, and a marker does no harm.
+            needs_marker = await self._is_marker_missing(path)
+        if needs_marker:
+            await self.objects.put(_limit_retention(ImportRequest(None, f"{path}/")), b"")
+        await exchange.respond(201)
+
+    async def _is_marker_missing(self, path: str) -> bool:
+        """Return whether a folder needs a marker. Raises `Conflict` if it cannot be created."""
+        marker = f"{path}/"
+        if not path or _is_above_prefix(marker) or await self.objects.find(TaskQuery(marker)):
+            return False
+        signed = await self.objects.find(TaskQuery(path), is_path=True)
+        if signed is None:
+            return True
+        if await self._lister.has_folder(path):
+            return False
+        # Not 405, which clients take to mean that the folder exists.
+        raise Conflict(
+            f"cannot create the folder {marker!r}: {signed.manifest.cid!r} is a file or an"
+            " imported directory",
+            "choose another name",
+        )
 
     async def _delete_file(self, exchange: Exchange, path: str) -> None:
         if await self._paths.delete(path, exchange.request.headers):
@@ -170,41 +210,76 @@ class WebDavFrontend(Frontend):
         await map_concurrent(files, self.objects.delete, limit=MAX_CONCURRENT_DELETES)
         await exchange.respond(204)
 
-    async def _copy_file(self, exchange: Exchange, source: str) -> None:
-        """Handle COPY and MOVE (RFC 4918, 9.8 and 9.9) for a file or an imported directory."""
+    async def _handle_copy(self, exchange: Exchange, source: str) -> None:
+        """Handle COPY and MOVE (RFC 4918, 9.8 and 9.9)."""
         headers = exchange.request.headers
         if any(name.startswith("if") for name in headers):
             raise UsageError("conditional copies are not supported", "use `Overwrite: F` instead")
         destination = _parse_destination(headers.get("destination", ""))
-        is_move = exchange.request.method == "MOVE"
         request = CopyRequest(
             TaskQuery(source),
-            destination,
+            destination.rstrip("/"),
             replace=True,
-            move=is_move,
+            move=exchange.request.method == "MOVE",
             if_digest="none" if headers.get("overwrite", "").upper() == "F" else None,
         )
         if request.to_name == source:
             raise NotPermitted(f"cannot copy {source!r} onto itself", "change the Destination")
+        signed = await self.objects.find(request.task, is_path=True)
+        if signed is not None and (signed.manifest.cid, signed.manifest.kind) == (source, "tree"):
+            await self.objects.copy(request)
+        elif signed is None or exchange.request.has_trailing_slash:
+            await self._copy_collection(request, headers.get("depth", "infinity"))
+        else:
+            check_not_folder_name(destination)
+            await self._copy_file(request)
+        await exchange.respond(201)
+
+    async def _copy_collection(self, request: CopyRequest, depth: str) -> None:
+        """Copy or move each entry of a folder to a new one. rclone renames a folder this way."""
+        source, target = f"{request.task.cid}/", f"{request.to_name}/"
+        names = [task.name async for task in self.objects.iter_tasks(source) if not task.tag]
+        if not names:
+            raise make_no_such_file_error(source)
+        if depth != "infinity":
+            raise UsageError(f"invalid Depth: {depth!r}", "omit it to copy a folder")
+        if target.startswith(source):
+            raise NotPermitted(f"cannot copy {source!r} into itself", "change the Destination")
+        file = await self._paths.find(request.to_name)
+        if file or await self._lister.has_folder(request.to_name):
+            # With `Overwrite: T`, RFC 4918 would have us delete all that is there.
+            error_type = PreconditionFailed if request.if_digest else Conflict
+            raise error_type(f"cannot create the folder {target!r}: it exists", "delete it first")
+        copies = [
+            replace(
+                request,
+                task=TaskQuery(name),
+                to_name=target + name.removeprefix(source),
+                replace=False,
+            )
+            for name in names
+        ]
+        await map_concurrent(copies, self.objects.copy, limit=MAX_CONCURRENT_COPIES)
+
+    async def _copy_file(self, request: CopyRequest) -> None:
         try:
             await self.objects.copy(request)
         except EntryNotFound:
-            if is_move:
+            if request.move:
                 raise
             # A file inside a directory is not a blob of its own, so its bytes have to be copied.
             put = ImportRequest(None, request.to_name, replace=True, if_digest=request.if_digest)
             async with (
-                self._paths.open(source) as (_, reader),
+                self._paths.open(request.task.cid) as (_, reader),
                 self.objects.stream(reader) as chunks,
             ):
                 await self.objects.put(replace(put, **split_mask(reader.mask)), chunks)
-        await exchange.respond(201)
 
     async def _send_directory_page(self, exchange: Exchange, directory: str) -> None:
         """Send an HTML page of links, which also works with `pip install --find-links`."""
         title = escape(URL_PREFIX + directory)
         lines = [f"<!DOCTYPE html><title>{title}</title><h1>{title}</h1><pre>"]
-        async for entry in self._lister.iter_entries(directory, delimiter="/"):
+        for entry in await self._list_members(directory, "1"):
             name = entry.path[len(directory) :]
             details = "" if entry.is_directory else f"  {entry.size} bytes  {entry.last_modified}"
             lines.append(f'<a href="./{quote(name)}">{escape(name)}</a>{details}')
@@ -216,19 +291,24 @@ class WebDavFrontend(Frontend):
         file = await self._paths.find(path) if names_file else None
         if file is not None:
             entries = [file]
-        elif not names_file or await self._lister.has_entries(directory):
-            entries = [PathInfo(directory, 0)]
-            entries += await self._list_members(directory, exchange.request.headers.get("depth"))
         else:
-            raise make_no_such_file_error(path)
+            depth = exchange.request.headers.get("depth", "infinity")
+            entries = [PathInfo(directory, 0), *await self._list_members(directory, depth)]
         rows = "".join(map(_format_propfind_entry, entries))
         text = '<?xml version="1.0" encoding="utf-8"?><D:multistatus xmlns:D="DAV:">'
         await exchange.respond(207, f"{text}{rows}</D:multistatus>".encode(), [XML_HEADER])
 
-    async def _list_members(self, directory: str, depth: str | None) -> list[PathInfo]:
-        """Return what is in a directory, down to `depth`. The default is "infinity"."""
+    async def _list_members(self, directory: str, depth: str) -> list[PathInfo]:
+        """Return what is in a directory, down to `depth`.
+
+        Raises `NotFound` if there is no such directory, because a sync tool would take an empty
+        listing as the order to empty its destination.
+        """
         if depth == "0":
+            if not _is_above_prefix(directory):
+                await self._check_folder_exists(directory)
             return []
+        await self._lister.check_listable(directory)
         members: dict[str, PathInfo] = {}
         delimiter = "/" if depth == "1" else ""
         async for entry in self._lister.iter_entries(directory, delimiter=delimiter):
@@ -238,7 +318,25 @@ class WebDavFrontend(Frontend):
             if entry.path != directory:
                 is_marker = entry.path.endswith("/")  # As S3 clients make for an empty folder.
                 members[entry.path] = PathInfo(entry.path, entry.created_at) if is_marker else entry
+        if not members:
+            await self._check_folder_exists(directory)
         return list(members.values())
+
+    async def _check_folder_exists(self, directory: str) -> None:
+        if not await self._lister.has_folder(directory.removesuffix("/")):
+            raise NotFound(f"no such folder: {directory!r}", "check the path")
+
+
+def _is_above_prefix(directory: str) -> bool:
+    """Return whether the token's prefix lies below a directory, which then counts as existing."""
+    granted = current_token.get().prefix
+    return granted != directory and granted.startswith(directory)
+
+
+def _limit_retention(request: ImportRequest) -> ImportRequest:
+    if is_in_build_cache(request.cid or ""):
+        return replace(request, retention="cache", ttl_s=CACHE_TTL_S)
+    return request
 
 
 def _format_propfind_entry(entry: PathInfo) -> str:
@@ -269,8 +367,8 @@ def _parse_path(text: str) -> str:
 
 def _parse_destination(url: str) -> str:
     with suppress(ValueError):
-        path = unquote(urlsplit(url).path, errors="strict").rstrip("/")
-        if path.startswith(URL_PREFIX):
+        path = unquote(urlsplit(url).path, errors="strict")
+        if path.rstrip("/").startswith(URL_PREFIX):
             return _parse_path(path.removeprefix(URL_PREFIX))
     raise UsageError(f"invalid Destination: {url!r}", f"use a URL under {URL_PREFIX}")
 

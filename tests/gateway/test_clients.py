@@ -531,8 +531,13 @@ def test_rclone_webdav(gateways: Gateways, files: Path, tmp_path: Path) -> None:
     run("rclone", "move", f"{two}/first", f"{two}/second")
     run("rclone", "copy", f"{one}/second", tmp_path)
     assert_same_tree(files, tmp_path)
+    with pytest.raises(AssertionError, match="directory not found"):
+        run("rclone", "sync", "--retries=1", f"{one}/first", tmp_path)
+    assert_same_tree(files, tmp_path)
+    run("rclone", "mkdir", f"{one}/second/empty")
+    assert "empty/" in run("rclone", "lsf", f"{two}/second").split()
     run("rclone", "purge", f"{two}/second")
-    assert not gateways[0].node.list("dav/")
+    assert [entry.name for entry in gateways[0].node.list("dav/")] == ["dav/"]
 
 
 def test_s3cmd(signed_gateways: Gateways, files: Path, tmp_path: Path) -> None:

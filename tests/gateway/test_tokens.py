@@ -189,6 +189,12 @@ def has_logged(node: LocalNode, text: str) -> bool:
         ),
         ("team", "GET", "/cache/other/", {}),
         ("team", "PROPFIND", "/cache/other/secret", {}),
+        ("team", "PROPFIND", "/cache/", {}),
+        ("team", "MKCOL", "/cache/other/new/", {}),
+        ("logs", "PROPFIND", "/cache/team/", {"Depth": "1"}),
+        ("logs", "GET", "/cache/team/", {}),
+        ("logs", "GET", "/s3/team?list-type=2", {}),
+        ("logs", "MOVE", "/cache/team/", {"Destination": "/cache/team/logs/new/"}),
         ("team", "COPY", "/cache/other/secret", {"Destination": "/cache/team/stolen"}),
         ("team", "MOVE", "/cache/other/secret", {"Destination": "/cache/team/stolen"}),
         ("team", "COPY", "/cache/team/file", {"Destination": "/cache/other/secret"}),
@@ -234,13 +240,13 @@ def test_request_is_refused_when_body_names_entry_outside_prefix(node: LocalNode
 
 def test_listings_omit_names_outside_prefix(node: LocalNode) -> None:
     team, logs = TokenClient(node, "team"), TokenClient(node, "logs")
-    top, *members = xml_texts(team("PROPFIND", "/cache/"), "href")
-    assert (top, {href.split("/")[2] for href in members}) == ("/cache/", {"team"})
+    assert xml_texts(team("PROPFIND", "/cache/", headers={"Depth": "0"}), "href") == ["/cache/"]
     assert xml_texts(team("GET", "/s3/"), "Name") == ["team"]
     assert xml_texts(team("GET", "/s3/team?uploads"), "Key") == ["upload"]
     assert xml_texts(logs("GET", "/s3/team?uploads"), "Key") == []
-    assert xml_texts(logs("GET", "/s3/team?list-type=2&start-after=a"), "Key") == ["logs/today"]
-    assert b"file" not in logs("GET", "/cache/team/").body
+    listed = logs("GET", "/s3/team?list-type=2&prefix=logs&start-after=a")
+    assert xml_texts(listed, "Key") == ["logs/today"]
+    assert b"today" in logs("GET", "/cache/team/logs/").body
 
 
 @pytest.mark.slow
@@ -255,7 +261,8 @@ def test_directory_is_hidden_when_it_encloses_prefix(token_path: Path, tmp_path:
         assert xml_texts(team("GET", "/s3/team"), "Key") == ["logs/inner"]
         assert logs("GET", "/cache/team/logs/inner").status == 404
         for query in ("", "?prefix=logs/"):
-            assert xml_texts(logs("GET", f"/s3/team{query}"), "Key") == []
+            assert xml_texts(logs("GET", f"/s3/team{query}"), "Code") == ["AccessDenied"]
+        assert logs("PROPFIND", "/cache/team/logs/").status == 403
 
 
 def test_files_can_be_managed_when_inside_prefix(node: LocalNode) -> None:

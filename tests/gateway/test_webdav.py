@@ -7,6 +7,7 @@ import http.client
 import os
 import select
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 
@@ -142,6 +143,54 @@ def test_webdav_propfind_mkcol_and_options(gateways: Gateways) -> None:
     assert two("MKCOL", "/cache/new/").status == 201
     assert two("PROPFIND", "/cache/new/", headers={"Depth": "0"}).status == 207
     assert two("OPTIONS", "/cache/").headers["dav"] == "1"
+
+
+@pytest.mark.slow
+def test_empty_folder_is_listed_when_created_or_imported(
+    gateways: Gateways, tmp_path: Path
+) -> None:
+    one, two = gateways
+    (tmp_path / "inner").mkdir()
+    one.node.import_file(tmp_path, "empty/tree")
+    one.node.import_file(tmp_path / "inner", "empty/bare")
+    one("PUT", "/cache/empty/file", b"data")
+    for folder in ("made", "made", "tree", "tree/inner", "bare"):
+        assert one("MKCOL", f"/cache/empty/{folder}").status == 201
+        assert two("PROPFIND", f"/cache/empty/{folder}/", headers={"Depth": "1"}).status == 207
+    for folder in ("file", "tree/new"):
+        assert one("MKCOL", f"/cache/empty/{folder}/").status == 409
+        assert two("PROPFIND", f"/cache/empty/{folder}/").status == 404
+    names = [entry.name for entry in two.node.list("empty/")]
+    assert names == ["empty/bare", "empty/file", "empty/made/", "empty/tree"]
+    assert two("DELETE", "/cache/empty/made/").status == 204
+    assert one("PROPFIND", "/cache/empty/made/").status == 404
+
+
+@pytest.mark.slow
+def test_folder_in_build_cache_is_disposable(gateways: Gateways) -> None:
+    one, _ = gateways
+    assert one("MKCOL", "/cache/build-cache/made/").status == 201
+    assert [entry.retention for entry in one.node.list("build-cache/made/")] == ["cache"]
+
+
+@pytest.mark.slow
+def test_folder_is_moved_only_to_unused_name(gateways: Gateways, tmp_path: Path) -> None:
+    one, two = gateways
+    (tmp_path / "inner").write_bytes(b"data")
+    one.node.import_file(tmp_path, "moved/old/tree")
+    for path in ("old/file", "used/file", "file"):
+        one("PUT", f"/cache/moved/{path}", b"data")
+    one("MKCOL", "/cache/moved/old/empty/")
+
+    def move(source: str, target: str, **headers: str) -> int:
+        headers["Destination"] = f"/cache/moved/{target}"
+        return two("MOVE", f"/cache/moved/{source}", headers=headers).status
+
+    assert [move("old/", "used/"), move("old/", "file"), move("old/", "old/a/")] == [409, 409, 403]
+    assert [move("old/", "used/", Overwrite="F"), move("file/", "new/")] == [412, 404]
+    assert move("old/", "new/") == 201
+    names = [entry.name.removeprefix("moved/") for entry in one.node.list("moved/")]
+    assert names == ["file", "new/empty/", "new/file", "new/tree", "used/file"]
 
 
 @pytest.mark.slow

@@ -1,7 +1,8 @@
 """A listing is complete, or it fails. Nor does a lookup call a name absent that may exist.
 
 Each row is an interface. The columns are a healthy cluster, one in which the holder of a directory
-is off, and a node that has missed all writes and has no quorum.
+is off, and a node that has missed all writes and has no quorum. A second table has the requests
+that list something by its name, which must not take a mistyped one for empty.
 """
 
 from __future__ import annotations
@@ -199,6 +200,54 @@ def test_listing_is_complete(subtests: pytest.Subtests, tmp_path: Path) -> None:
     with cluster(2, SETTINGS) as (writer, reader):
         publish(GatewayClient(writer), tmp_path)
         check_rows(subtests, check_complete, GatewayClient(reader))
+
+
+MISTYPED_REQUESTS = {
+    "HTTP": ("GET", "/cache/taem/", ""),
+    "HTTP inside a directory": ("GET", "/cache/team/model/shrads/", ""),
+    "WebDAV of depth 0": ("PROPFIND", "/cache/taem/", "0"),
+    "WebDAV of depth 1": ("PROPFIND", "/cache/taem/", "1"),
+    "WebDAV of any depth": ("PROPFIND", "/cache/taem/", "infinity"),
+    "WebDAV without a slash": ("PROPFIND", "/cache/taem", "1"),
+    "WebDAV inside a directory": ("PROPFIND", "/cache/team/model/shrads/", "1"),
+    "WebDAV of a file": ("PROPFIND", "/cache/team/readme/", "1"),
+    "WebDAV of a build cache": ("PROPFIND", "/cache/build-cache/taem/", "1"),
+    "S3 v1": ("GET", "/s3/taem", ""),
+    "S3 v2": ("GET", "/s3/taem?list-type=2", ""),
+    "Hub repository": ("GET", "/api/models/team/modle/tree/main", ""),
+    "Hub revision": ("GET", "/api/models/team/model/tree/mian", ""),
+    "Hub directory": ("GET", "/api/models/team/model/tree/main/shrads", ""),
+    "Hub refs": ("GET", "/api/models/team/modle/refs", ""),
+    "registry": ("GET", "/v2/pap/tags/list", ""),
+    "console": ("GET", "/ui/api/entries/team%2Fmodle/files", ""),
+}
+
+
+def test_listing_fails_when_name_is_mistyped(subtests: pytest.Subtests, tmp_path: Path) -> None:
+    def check_request(method: str, url: str, depth: str) -> None:
+        assert gateway(method, url, headers={"Depth": depth} if depth else {}).status == 404
+
+    def check_call(call: Callable[[], object]) -> None:
+        with pytest.raises((NotFound, FileNotFoundError)):
+            call()
+
+    def check_command(*arguments: str) -> None:
+        assert run_command(gateway, *arguments) is None
+
+    with cluster(1, SETTINGS) as (node,):
+        gateway, output = GatewayClient(node), str(tmp_path / "output")
+        publish(gateway, tmp_path / "source")
+        files = open_file_system(gateway)
+        cells = {name: partial(check_request, *row) for name, row in MISTYPED_REQUESTS.items()}
+        cells |= {
+            "ls --files": partial(check_command, "ls", "--files", "team/modle"),
+            "export": partial(check_command, "export", "taem/", output),
+            "Cache.files": partial(check_call, partial(node.files, "team/model/shrads")),
+            "Cache.get": partial(check_call, partial(node.get, "taem/")),
+            "fsspec ls": partial(check_call, partial(files.ls, "taem/")),
+            "fsspec get": partial(check_call, partial(files.get, "taem/", output, recursive=True)),
+        }
+        check_cells(subtests, cells)
 
 
 def test_listing_omits_nothing_when_holder_is_off(

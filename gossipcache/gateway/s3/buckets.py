@@ -11,7 +11,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass
 
-from gossipcache.errors import NoSpace, NotPermitted, QuorumLost
+from gossipcache.errors import Busy, NoSpace, NotPermitted, QuorumLost, TimedOut
 from gossipcache.gateway.auth import current_token
 from gossipcache.gateway.listing import PathLister
 from gossipcache.gateway.objects import BUCKET_MARKER_PREFIX, ObjectStore
@@ -23,6 +23,7 @@ from gossipcache.gateway.s3.documents import (
     format_fields,
     format_timestamp,
 )
+from gossipcache.gateway.s3.hosts import make_virtual_host_error
 from gossipcache.gateway.s3.listings import (
     decode_continuation_token,
     encode_continuation_token,
@@ -58,7 +59,10 @@ class BucketHandlers:
             raise S3Error(
                 400, "InvalidBucketName", f"invalid bucket name: {request.bucket!r}", hint
             )
-        await self.bodies.read_body(request)
+        body = await self.bodies.read_body(request)
+        # Any other body is an object, whose client has put the bucket into the host name.
+        if body and b"CreateBucketConfiguration" not in body:
+            raise make_virtual_host_error(request.exchange.request)
         has_marker = False
         with suppress(QuorumLost):  # Another marker does no harm.
             has_marker = await self._has_marker(request.bucket)
@@ -138,6 +142,7 @@ class BucketHandlers:
         key_token, _, directory_digest = (token or "").partition(".")
         start = decode_continuation_token(key_token) if token else after
         limit, encode = parse_page_size(query, "max-keys"), get_key_encoder(query)
+        await self.lister.check_listable(base + prefix)
         entries, is_truncated = await read_page(
             self.lister.iter_entries(
                 base + prefix,
@@ -180,6 +185,16 @@ class BucketHandlers:
         bucket = request.bucket
         if not await self._has_marker(bucket) and not await self.lister.has_entries(f"{bucket}/"):
             raise _make_no_such_bucket_error(request)
+
+    async def is_known(self, bucket: str) -> bool:
+        """Return whether the token can see that a bucket exists, with the machines that are on."""
+        if bucket in self.mirrored:
+            return True
+        with suppress(Busy, NotPermitted, QuorumLost, TimedOut):
+            if await self._has_marker(bucket):
+                return True
+            return bool((await self.objects.list_available(f"{bucket}/")).entries)
+        return False
 
     async def retain(self, bucket: str) -> None:
         """Make a bucket outlive its last object. Call this before deleting objects.

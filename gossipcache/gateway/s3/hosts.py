@@ -1,0 +1,73 @@
+"""Refuse virtual-hosted requests, which have the bucket in the host name instead of the path.
+
+We would take the first component of the key for the bucket, so that buckets overwrite each other.
+Nothing in a request states its style, and a proxy may give the gateway any name. So we cannot serve
+both styles, and recognize this one by its signs.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable
+from itertools import accumulate
+
+import trio
+from cachetools import TTLCache
+
+from gossipcache.gateway.s3.operations import S3Error
+from gossipcache.gateway.s3.request import S3Request, is_bucket_name
+from gossipcache.httpd.exchange import HttpRequest
+from gossipcache.model.ids import is_ip_address
+
+MAX_ACCEPTED_PAIRS = 1024
+ACCEPTED_TTL_S = 60.0
+_SUBDOMAIN_PATTERN = re.compile(r".{3,}\.(localhost(\.localdomain)?|[0-9]+(\.[0-9]+){3})")
+"""The shortest bucket has three characters, so `s3.localhost` is the name of a gateway."""
+
+
+def check_host_name(request: HttpRequest) -> None:
+    """Raise `S3Error` if something precedes a host that has no subdomains of its own."""
+    if _SUBDOMAIN_PATTERN.fullmatch(_get_host_name(request)):
+        raise make_virtual_host_error(request)
+
+
+class VirtualHostGuard:
+    """Refuses a request whose host name starts with an existing bucket, if its path does not."""
+
+    def __init__(self, is_bucket: Callable[[str], Awaitable[bool]]) -> None:
+        self._is_bucket = is_bucket
+        self._accepted: TTLCache[tuple[str, str], None] = TTLCache(
+            MAX_ACCEPTED_PAIRS, ACCEPTED_TTL_S, trio.current_time
+        )
+        """Pairs of a host and a bucket. A check asks every scheduler."""
+
+    async def check_request(self, request: S3Request) -> None:
+        """Raise `S3Error` if the request is probably virtual-hosted."""
+        host = _get_host_name(request.exchange.request)
+        if is_ip_address(host) or (host, request.bucket) in self._accepted:
+            return
+        # These name no existing bucket in either style. A prefix may be meant for the objects.
+        if request.operation in ("CreateBucket", "ListBuckets") and "prefix" not in request.query:
+            return
+        starts = accumulate(host.split(".")[:-1], "{}.{}".format)
+        for name in filter(is_bucket_name, starts):
+            if not await self._is_bucket(name):
+                continue
+            if request.bucket and await self._is_bucket(request.bucket):
+                break
+            raise make_virtual_host_error(request.exchange.request)
+        self._accepted[host, request.bucket] = None
+
+
+def make_virtual_host_error(request: HttpRequest) -> S3Error:
+    return S3Error(
+        400,
+        "InvalidRequest",
+        f"cannot serve the request: its bucket seems to be in the host {_get_host_name(request)!r}",
+        "make the client use path-style addressing, or an IP address as the endpoint",
+    )
+
+
+def _get_host_name(request: HttpRequest) -> str:
+    host = re.sub(r":[0-9]*$", "", request.headers.get("host", ""))
+    return host.lower().strip("[]").removesuffix(".")
