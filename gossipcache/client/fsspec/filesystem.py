@@ -271,6 +271,12 @@ class CacheFileSystem(StrictFileSystem):
             note_directory(read_range(self._connect(), request, buffer.write, first, end), tag)
         return buffer.getvalue()
 
+    def pipe(self, path: Any, value: bytes | None = None, **options: Any) -> None:
+        """Write `value` to `path`, or each value of a dict to its key."""
+        for target in path if isinstance(path, dict) else [path]:
+            check_file_path(target)
+        super().pipe(path, value, **options)
+
     def pipe_file(self, path: str, value: bytes, mode: str = "overwrite", **options: Any) -> None:
         """Write `value` to `path`. Of concurrent calls with `mode="create"`, only one succeeds."""
         with self.open(path, _to_open_mode(mode), **options) as file:

@@ -22,7 +22,7 @@ def refuse_tag(options: Mapping[str, object]) -> None:
 
 def check_file_path(path: str) -> None:
     """Raise `UsageError` for a trailing slash. fsspec drops it, so a file would hide the folder."""
-    check_not_folder_name(str(path).partition("?tag=")[0])
+    check_not_folder_name(re.sub(TAG_PATTERN, "", str(path)))
 
 
 def move_slash_behind_tag(path: Any) -> Any:

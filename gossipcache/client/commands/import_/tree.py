@@ -41,6 +41,7 @@ from gossipcache.files.stat_cache import (
     is_settled,
 )
 from gossipcache.files.stat_cache_files import StatCacheFile
+from gossipcache.model.ids import check_not_folder_name
 from gossipcache.model.path_filter import PathFilter
 from gossipcache.model.results import ImportResult, Progress, ProgressCallback
 from gossipcache.protocol.blob import LARGE_FILE_BYTES, MAX_SEGMENTS
@@ -66,6 +67,7 @@ def import_tree(
 ) -> ImportResult:
     """Import the directory at `request.path`, and remember the state of its files."""
     assert request.path is not None
+    check_not_folder_name(str(request.cid))  # The node would refuse it only after the upload.
     root = request.path
     cache_file = StatCacheFile(client.home, "import", root)
     cache = cache_file.load()
