@@ -731,7 +731,7 @@ def test_move_into_directory_spares_the_entry_without_a_tag(files: Any, node: Lo
 
 
 @pytest.mark.parametrize(("mode", "content"), [("wb", b"text"), ("w", "text")])
-def test_compressed_file_is_published_only_when_it_is_closed_normally(
+def test_compressed_file_is_published_unless_an_exception_ends_it(
     files: Any, mode: str, content: str | bytes
 ) -> None:
     def write_and_fail() -> None:
@@ -743,9 +743,10 @@ def test_compressed_file_is_published_only_when_it_is_closed_normally(
         file.write(content)
     with pytest.raises(ZeroDivisionError):
         write_and_fail()
-    files.open("abandoned", mode, compression="gzip").write(content)
-    assert gzip.decompress(files.cat_file("log.gz")) == b"text"
-    assert files.ls("", detail=False) == ["log.gz"]
+    files.open("dropped", mode, compression="gzip").write(content)
+    assert files.ls("", detail=False) == ["dropped", "log.gz"]
+    for name in ("dropped", "log.gz"):
+        assert gzip.decompress(files.cat_file(name)) == b"text"
 
 
 UNUSUAL_NAMES = ["d/out", "d/out//b", "d/out//sub/c", "d/out/a", "d/out/b"]
