@@ -32,6 +32,7 @@ from gossipcache.cli.output import (
     print_error,
 )
 from gossipcache.client.commands.import_.command import import_path
+from gossipcache.client.commands.import_.source_modes import add_mask, read_stream_mask
 from gossipcache.client.commands.import_.sources import (
     IDLE_POLL_INTERVAL_MS,
     ImportSource,
@@ -117,7 +118,8 @@ def import_command(
         return
     with options.create_progress_bar("import") as bar:
         if paths == ("-",):
-            result = client.upload(requests[0], _iter_stdin_chunks(bar), bar)
+            request = add_mask(requests[0], read_stream_mask(0))
+            result = client.upload(request, _iter_stdin_chunks(bar), bar)
         elif request.spread:
             from gossipcache.client.commands.spread.command import import_spread  # Slow to load.
 

@@ -24,7 +24,7 @@ Acl = tuple[tuple[int, int, int], ...]
 ACL_OWNER, ACL_NAMED_USER, ACL_GROUP, ACL_NAMED_GROUP, ACL_MASK, ACL_OTHERS = 1, 2, 4, 8, 16, 32
 
 _CLASSES = (0o070, 0o007)
-_READ_BITS, _SEARCH_BITS = 0o044, 0o011
+_READ_BITS, _WRITE_BITS, _SEARCH_BITS = 0o044, 0o022, 0o011
 
 
 class HasMask(Protocol):
@@ -40,7 +40,7 @@ class MaskFields(TypedDict):
     denied_bits: int
 
 
-def derive_mask(mode: int, acl: Acl = (), *, is_directory: bool = False) -> int:
+def derive_mask(mode: int, acl: Acl, *, is_directory: bool = False) -> int:
     """Return the mask of a file or directory that has `mode` and `acl`."""
     missing = ~flatten_acl(mode, acl) & PRIVATE_MASK
     needed = _READ_BITS | _SEARCH_BITS if is_directory else _READ_BITS
@@ -84,13 +84,25 @@ def _list_grants(acl: Acl) -> list[tuple[int, int, int]]:
     return [entry for entry in acl if entry[0] not in (ACL_OWNER, ACL_MASK, ACL_OTHERS)]
 
 
+def derive_entry_mask(directory_mask: int) -> int:
+    """Return the mask that a file takes from its directories when it is put in a folder.
+
+    A class that may search them but not list them loses only its write bit. No file's own mask has
+    that bit alone, so `derive_folder_mask` can tell that the names are to be hidden.
+    """
+    return derive_inner_mask(directory_mask) | directory_mask & _WRITE_BITS
+
+
 def derive_folder_mask(file_masks: Iterable[int]) -> int:
     """Return the mask of a directory for a folder, which has no mode of its own.
 
     It is closed to the classes that can read none of the files in it, if there are any.
     """
-    closed_classes = [_select_classes(mask & _READ_BITS) for mask in file_masks]
-    return reduce(and_, closed_classes) if closed_classes else 0
+    masks = []
+    for file_mask in file_masks:
+        unlisted = _select_classes(file_mask & _WRITE_BITS) & ~_SEARCH_BITS
+        masks.append(_select_classes(file_mask & _READ_BITS) | unlisted)
+    return reduce(and_, masks) if masks else 0
 
 
 def derive_inner_mask(directory_mask: int) -> int:
@@ -99,14 +111,16 @@ def derive_inner_mask(directory_mask: int) -> int:
 
 
 def derive_inherited_mask(path: bytes, directory_masks: Mapping[bytes, int]) -> int:
-    """Return the mask that excludes whoever may not search the directories above `path`.
+    """Return the mask that excludes whoever may not search the directories above `path`."""
+    return derive_inner_mask(join_parent_masks(path, directory_masks))
 
-    For `directory_masks`, see `Listing`.
-    """
+
+def join_parent_masks(path: bytes, directory_masks: Mapping[bytes, int]) -> int:
+    """Return all that the directories above `path` deny. For `directory_masks`, see `Listing`."""
     if not directory_masks:
         return 0
     parents = accumulate((name + b"/" for name in path.split(b"/")[:-1]), initial=b"")
-    return derive_inner_mask(reduce(or_, (directory_masks.get(key, 0) for key in parents)))
+    return reduce(or_, (directory_masks.get(key, 0) for key in parents))
 
 
 def _select_classes(bits: int) -> int:

@@ -27,9 +27,10 @@ from fsspec.utils import stringify_path
 from msgspec.structs import replace
 
 from gossipcache.client.commands.export.fetching import get_scratch_directory
-from gossipcache.client.commands.folder_listing import require_complete
+from gossipcache.client.commands.folder_listing import is_marker, require_complete
 from gossipcache.client.commands.import_.command import import_path
-from gossipcache.client.commands.import_.sources import find_inherited_mask
+from gossipcache.client.commands.import_.source_modes import find_inherited_mask, read_stream_mask
+from gossipcache.client.commands.new_directories import make_directory
 from gossipcache.client.fsspec.batches import ByteRange, read_paths
 from gossipcache.client.fsspec.copies import CopyPlanner, CopyStep
 from gossipcache.client.fsspec.deletes import DeletePlanner
@@ -71,7 +72,7 @@ from gossipcache.client.library.file import read_range
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.client.transport.deadline import Deadline
 from gossipcache.errors import EntryNotFound
-from gossipcache.model.modes import split_mask
+from gossipcache.model.modes import derive_folder_mask, split_mask
 from gossipcache.model.results import ClusterEntry, ContentResult, ResolveResult, StatResult
 from gossipcache.requests import (
     ContentRequest,
@@ -312,7 +313,8 @@ class CacheFileSystem(StrictFileSystem):
         mask = find_inherited_mask(Path(lpath), Path(root or lpath))
         if open_mode == "xb" or self._intrans:
             with open(lpath, "rb") as file, self.open(rpath, open_mode) as copy:
-                copy.record_mode(os.fstat(file.fileno()).st_mode & ~mask)
+                mask |= read_stream_mask(file.fileno())
+                copy.record_mode(os.fstat(file.fileno()).st_mode, mask=mask)
                 shutil.copyfileobj(file, copy, BUFFER_BYTES)
         else:
             name, tag = split_tag(self._strip_protocol(rpath))
@@ -327,7 +329,7 @@ class CacheFileSystem(StrictFileSystem):
                 **split_mask(mask),
             )
             with translate_write_errors(self._connect, TaskQuery(name, tag)):
-                log_warnings(import_path(self._connect(), request))
+                log_warnings(import_path(self._connect(), request, may_open=False))
         callback.relative_update(size)
 
     def get_file(
@@ -340,8 +342,13 @@ class CacheFileSystem(StrictFileSystem):
             return
         name, tag = split_tag(self._strip_protocol(rpath))
         found = self._resolve_for_get(name, tag)
-        if found is None or found.kind == "tree":
-            os.makedirs(lpath, 0o777 & ~(found.mask if found else 0), exist_ok=True)
+        if found is None:
+            entries = self._list_tasks_under(name, tag).values()
+            masks = (entry.mask for entry in entries if not is_marker(entry))
+            make_directory(os.fspath(lpath), derive_folder_mask(masks))
+            return
+        if found.kind == "tree":
+            make_directory(os.fspath(lpath), found.mask)
             return
         if found.origin != "cache":  # An export would wait for a lost holder to return.
             self._stat(name, tag)

@@ -32,6 +32,7 @@ from gossipcache.client.commands.folders.export import export_folder, is_small, 
 from gossipcache.client.commands.folders.push import push_folder
 from gossipcache.client.commands.folders.stat import stat_folder
 from gossipcache.client.commands.import_.command import import_path
+from gossipcache.client.commands.import_.source_modes import add_mask, read_content_mask
 from gossipcache.client.commands.import_.sources import choose_name
 from gossipcache.client.commands.maintenance import collect_garbage, collect_status
 from gossipcache.client.commands.name_lookup import (
@@ -307,8 +308,8 @@ class Cache:
 
         Args:
             content: A buffer such as `bytes` or an array, a binary file object, or an iterable of
-                buffers. A file is read from its current position. If reading fails, nothing is
-                imported.
+                buffers. A file is read from its current position, and its copies are closed as
+                it is. If reading fails, nothing is imported.
 
         Raises:
             WrongType: If `content` is text or another unsupported type. This is a `TypeError`.
@@ -328,6 +329,7 @@ class Cache:
             no_wait=no_wait,
             if_digest=if_digest,
         )
+        request = add_mask(request, read_content_mask(content))
         client = self._start_call(timeout_s)
         if isinstance(content, bytes) and len(content) <= MAX_SMALL_IMPORT_BYTES:
             return client.import_small(request, content, progress)

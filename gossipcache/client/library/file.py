@@ -7,6 +7,7 @@ import gc
 import io
 import logging
 import os
+import stat
 import sys
 import time
 from collections.abc import Callable
@@ -16,7 +17,7 @@ from weakref import finalize
 
 from msgspec.structs import replace
 
-from gossipcache.client.commands.import_.sources import add_file_attributes
+from gossipcache.client.commands.import_.source_modes import add_mask
 from gossipcache.client.library.arguments import require_byte_view
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.client.transport.caller_errors import raise_if_callers
@@ -24,6 +25,7 @@ from gossipcache.client.transport.deadline import Deadline
 from gossipcache.client.transport.responses import ContentStream
 from gossipcache.errors import Conflict, GossipcacheError, Interrupted, IsDirectory, TimedOut
 from gossipcache.model.ids import is_sha256_cid
+from gossipcache.model.modes import derive_mask
 from gossipcache.model.results import ContentResult, ImportResult
 from gossipcache.model.timeouts import LOCATION_LIFETIME_S
 from gossipcache.requests import ContentRequest, ImportRequest, LocationRequest
@@ -379,9 +381,13 @@ class EntryWriter(io.BufferedIOBase):
         self._may_have_pending_text = self._wrapper_count > 0
         return super().closed
 
-    def record_mode(self, mode: int) -> None:
-        """Take the executable bit and the mask from `mode`. Call this before the first write."""
-        self._request = add_file_attributes(self._request, mode, 0)
+    def record_mode(self, mode: int, *, mask: int = 0) -> None:
+        """Close the entry's copies as `mode` is closed, and take its executable bit.
+
+        Call this before the first write. Copies also lack the permission bits in `mask`.
+        """
+        request = add_mask(self._request, derive_mask(mode, acl=()) | mask)
+        self._request = replace(request, executable=bool(mode & stat.S_IXUSR))
 
     def readable(self) -> bool:
         """Return False. An `io.TextIOWrapper` asks this when it is created."""

@@ -7,6 +7,7 @@ import time
 
 from msgspec.structs import replace
 
+from gossipcache.client.commands.import_.source_modes import add_mask, read_stream_mask
 from gossipcache.client.commands.import_.sources import (
     ImportSource,
     add_file_attributes,
@@ -38,7 +39,7 @@ def import_path(
     started = time.monotonic()
     source = ImportSource.from_path(str(request.path))
     is_replacing = request.replace or request.if_digest not in (None, "none")
-    if may_open and is_replacing and source.is_regular_file:
+    if may_open and is_replacing and source.has_own_mode:
         request = replace(request, may_open=True)
     result = _send_path(client, request, source, mark_errors(on_progress), path_filter)
     # The node's time leaves out our scan, which is most of the work for many small files.
@@ -62,10 +63,11 @@ def _send_path(
     if small_file is not None:
         return client.import_small(*small_file, on_progress)
     if not source.is_regular_file:
+        request = add_mask(request, read_stream_mask(source.path))
         return client.upload(request, source.iter_chunks(), on_progress)
     with source.open() as file:
         status = os.fstat(file.fileno())
-        request = add_file_attributes(request, status.st_mode, status.st_mtime_ns)
+        request = add_file_attributes(request, file.fileno(), status)
         try:
             return client.send(request, on_progress, fds=[file.fileno()])
         except NoSpace as error:

@@ -11,16 +11,18 @@ import select
 import stat
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from pathlib import Path, PurePath
+from pathlib import PurePath
 from typing import BinaryIO, NamedTuple
 
 from msgspec.structs import replace
 
+from gossipcache.client.commands.import_.source_modes import add_mask, read_stream_mask
 from gossipcache.client.transport.caller_errors import raise_if_callers
 from gossipcache.errors import NotPermitted, UsageError, from_os_error
-from gossipcache.model.modes import derive_inner_mask, derive_mask, get_mask, split_mask
+from gossipcache.model.modes import derive_mask
 from gossipcache.model.units import clamp_mtime
 from gossipcache.requests import ImportRequest
+from gossipcache.system.acls import read_acl
 
 READ_CHUNK_BYTES = 1024 * 1024
 IDLE_POLL_INTERVAL_MS = 500
@@ -58,6 +60,11 @@ class ImportSource(NamedTuple):
         except OSError as error:
             raise from_os_error(error) from error
         return cls(path, is_directory, is_regular_file)
+
+    @property
+    def has_own_mode(self) -> bool:
+        """Whether this is a file whose mode the user has chosen, unlike that of a here-document."""
+        return self.is_regular_file and not self.path.startswith(_DESCRIPTOR_PATHS)
 
     def open(self) -> BinaryIO:
         """Open the file for reading, or raise `NotPermitted`."""
@@ -143,23 +150,17 @@ def check_stdin_not_at_eof() -> None:
             )
 
 
-def add_file_attributes(request: ImportRequest, mode: int, mtime_ns: int) -> ImportRequest:
+def add_file_attributes(
+    request: ImportRequest, descriptor: int, status: os.stat_result
+) -> ImportRequest:
     """Return `request` with a file's executable bit and its mask, and with `times` its mtime."""
-    is_executable = bool(mode & stat.S_IXUSR)
-    # A shell may keep a here-document in a temporary file, whose mode the user has not chosen.
-    mask = 0 if str(request.path).startswith(_DESCRIPTOR_PATHS) else derive_mask(mode)
-    mask |= get_mask(request)
-    recorded_ns = clamp_mtime(mtime_ns) if request.times else None
-    return replace(request, executable=is_executable, mtime_ns=recorded_ns, **split_mask(mask))
-
-
-def find_inherited_mask(path: Path, root: Path) -> int:
-    """Return the mask that excludes whoever cannot get from the directory `root` to `path`."""
-    mask = 0
-    for parent in path.parents:
-        if parent.is_relative_to(root):
-            mask |= derive_mask(parent.stat().st_mode, is_directory=True)
-    return derive_inner_mask(mask)
+    if str(request.path).startswith(_DESCRIPTOR_PATHS):
+        mask = read_stream_mask(descriptor)
+    else:
+        mask = derive_mask(status.st_mode, read_acl(descriptor))
+    is_executable = bool(status.st_mode & stat.S_IXUSR)
+    mtime_ns = clamp_mtime(status.st_mtime_ns) if request.times else None
+    return replace(add_mask(request, mask), executable=is_executable, mtime_ns=mtime_ns)
 
 
 def read_small_file(request: ImportRequest, limit_bytes: int) -> tuple[ImportRequest, bytes] | None:
@@ -176,12 +177,13 @@ def read_small_file(request: ImportRequest, limit_bytes: int) -> tuple[ImportReq
         with open(path, "rb", buffering=0) as file:
             data = file.read(before.st_size + 1)
             after = os.fstat(file.fileno())
+            request = add_file_attributes(request, file.fileno(), after)
     except OSError:
         return None
     is_same = (before.st_size, before.st_mtime_ns) == (after.st_size, after.st_mtime_ns)
     if not is_same or len(data) != before.st_size:
         return None
-    return add_file_attributes(request, after.st_mode, after.st_mtime_ns), data
+    return request, data
 
 
 def _has_accurate_size(path: str, status: os.stat_result) -> bool:

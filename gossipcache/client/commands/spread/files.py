@@ -16,7 +16,7 @@ from gossipcache.files.stat_cache import CachedFile, StatCache, find_unchanged, 
 from gossipcache.files.stat_cache_files import StatCacheFile
 from gossipcache.home.directory import Home
 from gossipcache.model.ids import encode_task_name
-from gossipcache.model.modes import derive_inherited_mask, split_mask
+from gossipcache.model.modes import derive_entry_mask, join_parent_masks, split_mask
 from gossipcache.model.results import ClusterEntry, ImportResult
 from gossipcache.model.units import format_truncated_list
 from gossipcache.protocol.listing import DirectoryEntry, FileEntry, SymlinkEntry
@@ -49,7 +49,7 @@ def list_files(tree: ScannedTree, folder: str, template: ImportRequest) -> list[
             name = folder + decode_path(path)
             _check_name(name, scanned)
             # An entry has no directories above it that would keep others out.
-            mask = split_mask(derive_inherited_mask(path, tree.directory_masks))
+            mask = split_mask(derive_entry_mask(join_parent_masks(path, tree.directory_masks)))
             request = replace(template, path=scanned.path, cid=name, **mask)
             files.append(SpreadFile(name, scanned, request))
     if not files:
