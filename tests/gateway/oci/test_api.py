@@ -11,10 +11,14 @@ import json
 import os
 from base64 import b64encode
 from collections.abc import Mapping
+from types import SimpleNamespace
 
 import pytest
 
+from gossipcache.gateway.objects import ObjectStore
+from gossipcache.home.directory import Home
 from gossipcache.testing import cluster
+from tests.embedded import EmbeddedDaemon
 from tests.gateway.conftest import WRITE_TOKEN, GatewayClient, GatewayResponse
 
 Gateways = tuple[GatewayClient, GatewayClient]
@@ -215,6 +219,29 @@ def test_push_updates_existing_tag(gateways: Gateways) -> None:
     for _ in range(3):
         manifest = push_image(one, "latest")
         assert two("GET", "/v2/app/manifests/latest").body == manifest
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_new_tag", [False, True])
+def test_push_fails_and_leaves_tag_when_layer_is_swept_before_tag_is_written(
+    tmp_path, monkeypatch, is_new_tag
+) -> None:
+    async def sweep_then_put(objects, request, *arguments, **options):
+        if request.retention == "indexed" and request.indexed_size is not None:
+            assert await objects.sweeper.delete_member(layer)
+        return await put(objects, request, *arguments, **options)
+
+    put = ObjectStore.put
+    with EmbeddedDaemon(Home(tmp_path), {"gateway.listen": "127.0.0.1:0"}) as daemon:
+        gateway = GatewayClient(SimpleNamespace(home=tmp_path))
+        before = push_image(gateway, "other" if is_new_tag else "latest")
+        layer = push_blob(gateway, b"late layer")
+        manifest = make_manifest(push_blob(gateway, b"config"), layer)
+        monkeypatch.setattr(ObjectStore, "put", sweep_then_put)
+        refused = gateway("PUT", "/v2/app/manifests/latest", manifest)
+        assert (refused.status, error_code(refused)) == (404, "MANIFEST_BLOB_UNKNOWN")
+        after = gateway("GET", "/v2/app/manifests/latest")
+        assert after.status == 404 if is_new_tag else after.body == before
 
 
 @pytest.mark.slow
