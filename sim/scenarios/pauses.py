@@ -66,9 +66,11 @@ class _Writes:
     rival: str
     """Has the content that a command replaces."""
 
-    async def _import(self, node: str, cid: str, **options: object) -> bytes:
+    async def _import(self, node: str, cid: str, copies: int = 1) -> bytes:
         content = self._draw_content()
-        await self.cluster.import_content(node, cid, 0, content=content, replace=True, **options)
+        await self.cluster.import_content(
+            node, cid, 0, content=content, replace=True, copies=copies
+        )
         return content
 
     def _draw_content(self) -> bytes:

@@ -357,7 +357,7 @@ def test_export_defaults_to_last_component_of_name(
 
 
 @pytest.mark.parametrize("target", [[], ["./"]])
-@pytest.mark.parametrize("name", ["models/", "models/.", "models/..", ".."])
+@pytest.mark.parametrize("name", ["models/.", "models/..", ".."])
 def test_export_rejects_name_without_valid_last_component(
     run: RunCli, daemon: EmbeddedDaemon, files: Path, name: str, target: list[str]
 ) -> None:

@@ -232,7 +232,7 @@ def test_push_fails_and_leaves_tag_when_layer_is_swept_before_tag_is_written(
         return await put(objects, request, *arguments, **options)
 
     put = ObjectStore.put
-    with EmbeddedDaemon(Home(tmp_path), {"gateway.listen": "127.0.0.1:0"}) as daemon:
+    with EmbeddedDaemon(Home(tmp_path), {"gateway.listen": "127.0.0.1:0"}):
         gateway = GatewayClient(SimpleNamespace(home=tmp_path))
         before = push_image(gateway, "other" if is_new_tag else "latest")
         layer = push_blob(gateway, b"late layer")

@@ -158,9 +158,14 @@ def add_file_attributes(
         mask = read_stream_mask(descriptor)
     else:
         mask = derive_mask(status.st_mode, read_acl(descriptor))
-    is_executable = bool(status.st_mode & stat.S_IXUSR)
-    mtime_ns = clamp_mtime(status.st_mtime_ns) if request.times else None
-    return replace(add_mask(request, mask), executable=is_executable, mtime_ns=mtime_ns)
+    return add_attributes(request, mode=status.st_mode, mask=mask, mtime_ns=status.st_mtime_ns)
+
+
+def add_attributes(request: ImportRequest, *, mode: int, mask: int, mtime_ns: int) -> ImportRequest:
+    """Like `add_file_attributes`, for a file whose attributes have been read."""
+    is_executable = bool(mode & stat.S_IXUSR)
+    kept_mtime_ns = clamp_mtime(mtime_ns) if request.times else None
+    return replace(add_mask(request, mask), executable=is_executable, mtime_ns=kept_mtime_ns)
 
 
 def read_small_file(request: ImportRequest, limit_bytes: int) -> tuple[ImportRequest, bytes] | None:
