@@ -64,6 +64,10 @@ def test_keep_last_does_not_count_image_that_was_pushed_by_digest(
         "run-3kx9zq1m run-kxqzmwpa run-p0o8uuw7",
         "x_9Qk-Zr2w Ab-c3D_efG -0aZ_yy8Tq",
         "model@v1 model@stable model@latest",
+        "v1.0.0 v1.0.0-2-g12ab9f0 v1.1.0-1-gbeef123",
+        "1.0.0 1.1.0-beta 1.1.0",
+        "loss=0.5.pt loss=nan.pt loss=0.4.pt",
+        "rank-0-step-1.pt rank-0-step-2.pt rank-0-step-3.pt",
         "main.tar dev.tar fix.tar",
         "main/model.bin dev/model.bin fix/model.bin",
     ],
@@ -88,6 +92,11 @@ def test_keep_last_deletes_oldest_when_names_are_one_series(names: str) -> None:
         ("2027-01-01/a 2027-01-02/a current/a", None),
         ("step-1.pt step-1.json step-2.pt step-2.json", None),
         ("config.yaml latest best/a", None),
+        ("weights latest config README", None),
+        ("checkpoints/step-1/a logs/step-1/a", "run/checkpoints/step-"),
+        ("checkpoints/config.json checkpoints/model.pt logs/config.json", None),
+        ("step-1-rank-0.pt step-1-rank-1.pt step-2-rank-0.pt", None),
+        ("model-00001-of-00002.safetensors model-00002-of-00002.safetensors", None),
     ],
 )
 def test_keep_last_refuses_when_names_are_not_one_series(names: str, better: str | None) -> None:

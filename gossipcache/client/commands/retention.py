@@ -112,15 +112,17 @@ def _is_one_series(items: Collection[_Item]) -> bool:
 def _are_alike(items: Collection[_Item]) -> bool:
     """Return whether items with mere words as names, such as branches, hold one kind of thing."""
     if all(item.is_folder for item in items):
-        shapes = [
-            {compute_shape(entry.name.removeprefix(item.name)) for entry in item.content}
-            for item in items
-        ]
-        return bool(set.intersection(*shapes))
+        paths = [[entry.name.removeprefix(item.name) for entry in item.content] for item in items]
+        # With `step-1/` inside them, they are `checkpoints/` and `logs/`, and not two branches.
+        subfolders = {path.rpartition("/")[0] for files in paths for path in files}
+        if any(compute_shape(folder) != folder for folder in subfolders):
+            return False
+        return len({frozenset(map(compute_shape, files)) for files in paths}) == 1
     # The tags of a name are a series of their own.
     if any(item.is_folder or item.entries[0].tag for item in items):
         return False
-    return len({(item.entries[0].kind, PurePosixPath(item.label).suffix) for item in items}) == 1
+    kinds = {(item.entries[0].kind, PurePosixPath(item.label).suffix) for item in items}
+    return len(kinds) == 1 and kinds != {("file", "")}
 
 
 def _make_mixed_error(items: Sequence[_Item], prefix: str, count: int) -> UsageError:
@@ -129,8 +131,8 @@ def _make_mixed_error(items: Sequence[_Item], prefix: str, count: int) -> UsageE
     if better is None:
         start = f"{prefix[: prefix.rfind('/') + 1]}step-"
         hint = (
-            "no prefix selects only the series; move the rest elsewhere, or start the names of the"
-            f" series with {start!r} and use that as the prefix"
+            f"no prefix selects only a series; give each version one folder, like '{start}1/',"
+            f" and use {start!r} as the prefix"
         )
     else:
         hint = f"use a prefix that selects one series, such as {better!r}"

@@ -16,13 +16,15 @@ _VARIABLE = "\0"
 _MONTHS = "january february march april may june july august september october november december"
 _WEEKDAYS = "monday tuesday wednesday thursday friday saturday sunday"
 _DATE_WORDS = "|".join(f"{word[:3]}(?:{word[3:]})?" for word in f"{_MONTHS} {_WEEKDAYS}".split())
-_NUMBER_PATTERN = re.compile(rf"\d+|(?<![a-z])(?:{_DATE_WORDS})(?![a-z])", re.IGNORECASE)
-_HASH_PATTERN = re.compile(r"(?<![a-z\d])[a-f\d]{4,}(?![a-z\d])", re.IGNORECASE)
+_NUMBER_PATTERN = re.compile(rf"\d+|(?<![a-z])(?:{_DATE_WORDS}|nan|inf)(?![a-z])", re.IGNORECASE)
+_HASH_PATTERN = re.compile(r"(?<![a-z\d])g?[a-f\d]{4,}(?![a-z\d])", re.IGNORECASE)
+"""`git describe` puts a `g` before its hash."""
 _JOINER = r"[-_.:+, ]*(?:T|e|v|a|b|rc|alpha|beta|dev|post|[A-Z]{2,3}T)?[-_.:+, ]*"
 """What stands between the parts of one date, float or version, as in `1e-05` or `1.2-rc1`."""
-_UNIT = r"(?:[-_ ]?(?:[AaPp][Mm]|[kKMBZ]|UTC|[A-Z]{2,3}T)(?![A-Za-z]))?"
+_UNIT = r"(?:[-_ ]?(?:[AaPp][Mm]|[kKMBZ]|alpha|beta|rc|dev|UTC|[A-Z]{2,3}T)(?![A-Za-z]))?"
 """What may follow a number in only some names, as in `500` and `10k`, or `CET` and `CEST`."""
 _COMPOUND_PATTERN = re.compile(rf"-?{_VARIABLE}(?:{_JOINER}{_VARIABLE})*{_UNIT}")
+_SHARD_PATTERN = re.compile(r"(?<![a-z])(?:rank|shard|part)[-_=]?\d+|\d+-of-\d+", re.IGNORECASE)
 _RANDOM_PATTERN = re.compile(r"\d[A-Za-z]|[a-z][A-Z].*[a-z][A-Z]")
 
 
@@ -31,6 +33,8 @@ def is_series(names: Collection[str]) -> bool:
 
     Only the other names tell whether `e100` is a hash or an epoch, so each reading gets its try.
     """
+    if len({tuple(_SHARD_PATTERN.findall(name)) for name in names}) > 1:
+        return False  # The shards of a version do not replace each other.
     if len(set(map(compute_shape, names))) <= 1:
         return True
     if len({compute_shape(_HASH_PATTERN.sub(_VARIABLE, name)) for name in names}) == 1:
