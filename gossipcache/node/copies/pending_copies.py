@@ -6,7 +6,7 @@ write. From then on the copy is current, and only `confirmations` lets it go.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -33,7 +33,8 @@ class PendingCopies:
 
         The others become the first `preferred` nodes, because they probably have the content.
         """
-        by_node = self._group_by_node(goals, lambda goal: goal.holders)
+        by_node = _group_by_node(goals, lambda goal: goal.holders)
+        by_node.pop(self.node_id, None)  # Our own copies are held for as long as the write runs.
 
         async def settle_on(node: NodeId) -> None:
             kept = await self._end_publish(node, by_node[node])
@@ -62,7 +63,7 @@ class PendingCopies:
         Each becomes one of the `holders`, or of the `failures`. `EntryNotFound` there means that
         it lacks the content. This also confirms a node that is too old to tell `settle`.
         """
-        by_node = self._group_by_node(goals, lambda goal: goal.preferred)
+        by_node = _group_by_node(goals, lambda goal: goal.preferred)
 
         async def request(node: NodeId, batch: list[CopyGoal], *, is_check: bool) -> list[CopyGoal]:
             manifests = [goal.signed for goal in batch]
@@ -82,12 +83,12 @@ class PendingCopies:
 
         await for_each_concurrent(by_node, link_on)
 
-    def _group_by_node(
-        self, goals: Iterable[CopyGoal], list_nodes: Callable[[CopyGoal], Sequence[NodeId]]
-    ) -> Mapping[NodeId, list[CopyGoal]]:
-        by_node: defaultdict[NodeId, list[CopyGoal]] = defaultdict(list)
-        for goal in goals:
-            for node in dict.fromkeys(list_nodes(goal)):
-                if node != self.node_id:
-                    by_node[node].append(goal)
-        return by_node
+
+def _group_by_node(
+    goals: Iterable[CopyGoal], list_nodes: Callable[[CopyGoal], Sequence[NodeId]]
+) -> dict[NodeId, list[CopyGoal]]:
+    by_node: defaultdict[NodeId, list[CopyGoal]] = defaultdict(list)
+    for goal in goals:
+        for node in dict.fromkeys(list_nodes(goal)):
+            by_node[node].append(goal)
+    return by_node

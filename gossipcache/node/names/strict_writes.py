@@ -32,17 +32,24 @@ def may_skip_quorum(records: RecordClient, *, is_strict: bool) -> bool:
     return not is_strict or records.local_replica.is_in_every_quorum
 
 
-def find_shortage_error(replicator: Replicator, goal: CopyGoal) -> TooFewCopies | None:
+def find_shortage_error(
+    replicator: Replicator, goal: CopyGoal, known_holders: Sequence[NodeId] = ()
+) -> TooFewCopies | None:
     """Return the error of a strict write, if it lacks a copy that an online machine has not taken.
 
     A machine that is off, or has yet to join, stops no write. It gets its copy from the repair.
+    `known_holders` had the name before the write. One whose disk is full is not asked to confirm.
     """
     manifest = goal.signed.manifest
     # Even the last copy of a disposable file may go, and an empty file is all in its record.
     needs_copies = manifest.retention != "cache" and manifest.size > 0
     if not (needs_copies and goal.missing_count) or goal.is_obsolete:
         return None
-    causes = _list_refusals(replicator, goal) | _list_full_disks(replicator, goal)
+    full = _list_full_disks(replicator, goal)
+    lacking = {node: cause for node, cause in full.items() if node not in known_holders}
+    if len(full) - len(lacking) >= goal.missing_count:
+        return None
+    causes = _list_refusals(replicator, goal) | lacking
     if not causes:
         return None
     return TooFewCopies(

@@ -7,7 +7,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from gossipcache.errors import Busy, NodeUnreachable
+from gossipcache.errors import Busy, NodeUnreachable, NotPermitted
 from gossipcache.node.references.reconciler import PENDING_TTL_S
 from gossipcache.protocol.messages.replication import ReconcileRequest, ReplicateRequest
 from tests.node.commands.test_copy import copy, list_holders, rollback
@@ -73,19 +73,19 @@ def test_late_move_keeps_source_when_holder_does_not_confirm():
     run_in_cluster(test)
 
 
-@pytest.mark.parametrize("mover", ["n1", "n2"])  # One of them does not get the drained file.
-def test_late_move_follows_content_when_holder_was_drained(mover):
+@pytest.mark.parametrize("nodes", [2, 4])  # In a pair, the mover itself gets the drained file.
+def test_late_move_follows_content_when_holder_was_drained(nodes):
     async def test(world):
         async def drain():
             await world.run_on_node("n0", lambda node: node.drain())
             await world.stop("n0")
 
         await import_latest(world, "n0", make_content(0))
-        with delay_record(world, mover, before=drain):
-            await copy(world, mover, move=True)
-        assert await read_content(world, "n3", "other") == make_content(0)
+        with delay_record(world, "n1", before=drain):
+            await copy(world, "n1", move=True)
+        assert await read_content(world, "n1", "other") == make_content(0)
 
-    run_in_cluster(test, nodes=4)
+    run_in_cluster(test, nodes=nodes)
 
 
 def test_late_replace_makes_its_second_copy_again():
@@ -108,6 +108,36 @@ def test_late_rollback_is_undone_when_previous_version_was_evicted():
         with delay, pytest.raises(NodeUnreachable):
             await rollback(world, "n2")
         assert await read_content(world, "n2", "latest") == make_content(1)
+
+    run_in_cluster(test)
+
+
+def test_late_rollback_is_undone_when_holder_does_not_confirm():
+    async def test(world):
+        await import_latest(world, "n0", make_content(0))
+        await import_latest(world, "n1", make_content(1))
+        with (
+            delay_record(world, "n2", before=lambda: world.kill("n0")),
+            pytest.raises(NodeUnreachable),
+        ):
+            await rollback(world, "n2")
+        assert await read_content(world, "n2", "latest") == make_content(1)
+
+    run_in_cluster(test)
+
+
+def test_drain_is_refused_until_rollback_when_it_has_the_last_version():
+    async def test(world):
+        await import_latest(world, "n0", make_content(0))
+        await import_latest(world, "n1", make_content(1))
+        await world.delete("n1", "latest", local=True, force=True)
+        await trio.sleep(5)
+        with pytest.raises(NotPermitted):
+            await world.run_on_node("n0", lambda node: node.drain())
+        await rollback(world, "n0")
+        await world.run_on_node("n0", lambda node: node.drain())
+        await world.stop("n0")
+        assert await read_content(world, "n2", "latest") == make_content(0)
 
     run_in_cluster(test)
 
