@@ -1,7 +1,5 @@
 """Command line for the benchmarks: `python -m bench NAME`."""
 
-from __future__ import annotations
-
 import compileall
 import json
 import signal

@@ -1,7 +1,5 @@
 """Measure how the rate of library calls holds up when hundreds of threads make them at once."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ python -m bench compression --part broadcast --data MODEL >broadcast.md
 python -m bench.chart --model NAME broadcast.md >docs/images/broadcast.svg
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from html import escape

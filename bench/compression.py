@@ -4,8 +4,6 @@
 the model is `--size-mib` of normally distributed bf16 numbers, which compress about as well.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

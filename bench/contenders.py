@@ -4,8 +4,6 @@ Each is set up once and then run many times. A run lasts from the start of the f
 the last receiver has the file. Outputs are removed outside the timed section.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

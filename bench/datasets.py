@@ -3,8 +3,6 @@
 Four nodes run on loopback. The part `epochs` needs PyTorch, which `make weights` installs.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -3,8 +3,6 @@
 Many virtual machines have no netem module. Usage: `delay_line.py DEVICE DELAY_S LOSS_FRACTION`.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import random

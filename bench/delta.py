@@ -7,8 +7,6 @@ A node skips a patch if its recent downloads were fast. The cluster with patches
 downloads the first version of a series at the rate under test.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import time

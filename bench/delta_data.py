@@ -1,7 +1,5 @@
 """Generate or load the versions that the `delta` benchmark publishes."""
 
-from __future__ import annotations
-
 import io
 import json
 import random

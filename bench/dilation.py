@@ -5,8 +5,6 @@ This is the time dilation of Gupta et al., "To Infinity and Beyond: Time-Warped 
 slower finds every CPU, disk and link ten times faster.
 """
 
-from __future__ import annotations
-
 import mmap
 import struct
 import subprocess

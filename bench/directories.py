@@ -4,8 +4,6 @@ Each part runs on new pairs of nodes in network namespaces. A transfer is `impor
 `export` on the other, and includes whatever the nodes then do in the background.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Callable, Iterator, Sequence

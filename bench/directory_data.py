@@ -1,7 +1,5 @@
 """Create the directories that the benchmarks transfer, and edit and compare them."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -10,8 +10,6 @@ their writes have reached the disk.
 The nodes of a `--baseline` run on the same machines, and take turns with the other contenders.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

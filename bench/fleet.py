@@ -7,8 +7,6 @@ The method hides two things. Each node gets a faster CPU and disk than a real on
 timers, such as those of TCP, are not slowed down.
 """
 
-from __future__ import annotations
-
 import filecmp
 import itertools
 import os

@@ -4,8 +4,6 @@ Only one thread at a time can hold the GIL, so this bounds a node's throughput h
 has. The ceilings are computed from the measurements; they are not observed rates.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections import defaultdict

@@ -5,8 +5,6 @@ CPU time of the client and of all servers, until they are quiet again. fsspec is
 and a batch with single reads. This needs `weed` on the PATH, and s3fs.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

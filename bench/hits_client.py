@@ -5,8 +5,6 @@ The answer is the CPU seconds of its calls, or null if this build lacks the meth
 script of its own, so that it can import the library of another commit.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import re

@@ -1,7 +1,5 @@
 """Measure how a cluster scales with the number of stored tasks."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

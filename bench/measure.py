@@ -1,7 +1,5 @@
 """Run contenders in interleaved order and measure their time, CPU and memory."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import random

@@ -10,8 +10,6 @@ ephemeral ports and prints JSON lines:
 `at_s` is read from the system-wide monotonic clock, so it is comparable across processes.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -10,8 +10,6 @@ namespaces, so several networks can exist in parallel.
         network.partition(first, second)
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

@@ -1,7 +1,5 @@
 """Run node processes and drive them through the CLI."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -4,8 +4,6 @@ Prints a line when it is ready, and starts when it receives one. Then prints the
 first byte, the seconds until the last byte, and the content's CRC-32.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

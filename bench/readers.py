@@ -3,8 +3,6 @@
 Copies are counted at the source's network interface, so they include about 5% of packet headers.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import sys

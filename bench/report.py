@@ -1,7 +1,5 @@
 """Benchmark parameters, and results formatted as Markdown or JSON."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Run SeaweedFS, the server that a user would run instead of a cache. conda-forge has it."""
 
-from __future__ import annotations
-
 import json
 import socket
 import time

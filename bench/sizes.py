@@ -1,7 +1,5 @@
 """Transfer files of everyday sizes: to many machines beside libtorrent, and to one machine."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections import defaultdict

@@ -4,8 +4,6 @@ The arguments are homes. For each path on stdin, this imports it on the source, 
 seconds that the exports took. No interpreter starts meanwhile, which would outweigh a small file.
 """
 
-from __future__ import annotations
-
 import filecmp
 import sys
 import time

@@ -6,8 +6,6 @@ The sizes below are those of the default `--size-mib`, and scale with it. `bench
 the results of a broadcast.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

@@ -7,8 +7,6 @@ so `ssh machine-2` works everywhere without options. The account exists only in 
         sender.run("ssh", hosts[0].name, "true")
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

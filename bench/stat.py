@@ -1,7 +1,5 @@
 """Measure the latency of `stat`, and of `import` and `export` of a 4 KiB file."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import socket

@@ -4,8 +4,6 @@ The machines are network namespaces, so traffic crosses a network interface and 
 would be between real hosts.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Compare `send` and `export` with rsync over long links, and time a reader's seeks."""
 
-from __future__ import annotations
-
 import filecmp
 import subprocess
 import sys

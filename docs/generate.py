@@ -4,8 +4,6 @@ python docs/generate.py            rewrite the pages
 python docs/generate.py --check    exit with code 1 if a page is out of date
 """
 
-from __future__ import annotations
-
 import ast
 import copy
 import importlib
@@ -14,6 +12,7 @@ import pkgutil
 import re
 import sys
 import textwrap
+from annotationlib import Format, get_annotations
 from collections.abc import Iterator
 from dataclasses import fields, is_dataclass
 from pathlib import Path
@@ -137,7 +136,7 @@ def _render_definition(item: type) -> Iterator[str]:
         return
     if issubclass(item, Struct):
         docs = _parse_field_docs(item)
-        for name, annotation in item.__annotations__.items():
+        for name, annotation in get_annotations(item, format=Format.STRING).items():
             yield f"- `{name}: {annotation}` {docs.get(name, '')}".rstrip()
         yield ""
         return

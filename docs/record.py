@@ -6,8 +6,6 @@ The machines are network namespaces with a real sshd, so this needs root and Ope
     python -m docs.record SmolLM2-135M > docs/images/recording.svg
 """
 
-from __future__ import annotations
-
 import os
 import pty
 import re

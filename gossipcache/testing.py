@@ -1,7 +1,5 @@
 """Run a real cluster on this machine, to test programs that use gossipcache."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

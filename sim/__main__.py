@@ -1,7 +1,5 @@
 """Entry point of `python -m sim`."""
 
-from __future__ import annotations
-
 import click
 
 from sim.cli.bench import bench

@@ -1,7 +1,5 @@
 """Set POSIX ACLs without setfacl, and work out whom they admit."""
 
-from __future__ import annotations
-
 import errno
 import os
 import struct

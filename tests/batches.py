@@ -1,7 +1,5 @@
 """Look at the outcomes of `import_files` and `export_files`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

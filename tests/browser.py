@@ -1,7 +1,5 @@
 """Drive headless Chromium over a pipe with the DevTools protocol."""
 
-from __future__ import annotations
-
 import json
 import os
 import select

@@ -1,7 +1,5 @@
 """Send requests to the control API that the typed client cannot express."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Any
 

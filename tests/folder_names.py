@@ -1,7 +1,5 @@
 """Store content under a name that ends with a slash, as earlier releases allowed."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 from tests.embedded import EmbeddedDaemon

@@ -4,8 +4,6 @@ The commands, environment, secrets, mounts and probes come from the API server, 
 from the Containerfile. The image is this Python environment, and a pod has its machine's address.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests of the fixtures that apply to every test."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that the files in `deploy/` match the node's options and metrics."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

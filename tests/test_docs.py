@@ -1,7 +1,5 @@
 """Check that the documentation and the deployment files match the code."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """Run the first guides."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

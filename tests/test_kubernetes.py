@@ -4,8 +4,6 @@ The API server has no nodes, so `tests.kubelet` runs the pods in network namespa
 skipped if a program is missing, and those that run pods also need root.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Tests for the Makefile."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

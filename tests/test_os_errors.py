@@ -1,7 +1,5 @@
 """Tests that a failed system call is either survived or explained, whichever call it is."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

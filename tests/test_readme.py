@@ -1,7 +1,5 @@
 """Run the README's commands and compare their output with what it shows."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

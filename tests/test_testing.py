@@ -1,7 +1,5 @@
 """Tests that `gossipcache.testing.cluster` cleans up however the test ends."""
 
-from __future__ import annotations
-
 import pickle
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that JSON, metrics and logs say `name` and `entry`, not the protocol's `cid` and `task`."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Run the commands of a page's console blocks, to compare their output with what it shows."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -9,8 +9,6 @@ This example depends only on gossipcache. To get an array, use for example `nump
 dtype="<f4").reshape(shape)`.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Collection, Iterator

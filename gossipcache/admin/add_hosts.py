@@ -1,7 +1,5 @@
 """Make hosts permanent members of this machine's cluster. A host that fails does so alone."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace

@@ -3,8 +3,6 @@
 The CLI does this before the node starts, so it uses blocking sockets.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import random

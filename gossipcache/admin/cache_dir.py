@@ -4,8 +4,6 @@ The link is never the default home itself. A machine cannot tell that it exports
 others, and they would follow that link to a disk that they do not have.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

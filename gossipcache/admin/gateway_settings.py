@@ -1,7 +1,5 @@
 """Give a new member the mirrors and the loopback gateway of the machine that adds it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from importlib.util import find_spec
 

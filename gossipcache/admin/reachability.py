@@ -4,8 +4,6 @@ The machine listens where its node would, and sends a random token to whoever co
 tells it apart from another machine with the same private address.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress

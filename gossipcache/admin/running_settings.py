@@ -1,7 +1,5 @@
 """Read the settings of a running node, and compare them with those that a command asks for."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Make `gossipcache` run this build in the login shell of a new member."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

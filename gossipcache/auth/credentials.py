@@ -3,8 +3,6 @@
 This module avoids third-party imports because the CLI uses it before a node is running.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any, NamedTuple
 

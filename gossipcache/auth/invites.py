@@ -14,8 +14,6 @@ and all of them hold that key. The key hash keeps a joining node from revealing 
 holder of a retired signing key.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac

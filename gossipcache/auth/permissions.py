@@ -3,8 +3,6 @@
 Permissions follow prefixes rather than nodes, so that they survive the replacement of a machine.
 """
 
-from __future__ import annotations
-
 from gossipcache.model.ids import AUXILIARY_PREFIX, CLAIM_PREFIX, is_digest_cid, is_internal
 
 

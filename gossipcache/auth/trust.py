@@ -12,8 +12,6 @@ Certificates do not expire, because a machine may be off for a year or have a wr
 revoked instead. `cryptography.x509` takes 70 ms to import, so it is imported on first use.
 """
 
-from __future__ import annotations
-
 import base64
 import datetime
 import hashlib

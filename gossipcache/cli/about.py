@@ -1,7 +1,5 @@
 """The `help` and `version` commands."""
 
-from __future__ import annotations
-
 import click
 
 from gossipcache.cli.options import GlobalOptions, format_examples, global_options

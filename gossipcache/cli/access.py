@@ -1,7 +1,5 @@
 """Commands that control which machines may be members: `invite`, `revoke` and `recover`."""
 
-from __future__ import annotations
-
 import shlex
 import time
 from collections.abc import Iterable, Iterator, Sequence

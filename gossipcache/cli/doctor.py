@@ -1,7 +1,5 @@
 """The `doctor` command, which checks a node's configuration, disk and connectivity."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import secrets

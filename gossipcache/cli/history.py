@@ -1,7 +1,5 @@
 """The `history` command, which shows the recent versions of a task."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Commands that change what a name refers to, without moving content: `cp`, `mv`, `rollback`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -1,7 +1,5 @@
 """The core file commands besides `import`: `export`, `stat` and `delete`."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterable, Iterator
 from pathlib import PurePath

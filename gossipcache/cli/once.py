@@ -1,7 +1,5 @@
 """The `once` command: download a file, or create it if nobody in the cluster has."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Give the command that was meant if an output path names a machine."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import click

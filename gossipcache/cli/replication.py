@@ -1,7 +1,5 @@
 """Commands that copy content to nodes ahead of demand: `push`, `pin` and `unpin`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -1,7 +1,5 @@
 """The `status` command."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from datetime import timedelta

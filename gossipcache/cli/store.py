@@ -1,7 +1,5 @@
 """Commands that list and maintain the cache: `ls`, `gc` and `verify`."""
 
-from __future__ import annotations
-
 import time
 
 import click

@@ -6,8 +6,6 @@ demand, calls `start_background_node`, which chooses among the ways in `launch`.
 Most commands find a running node, so what only a start needs is imported where it is used.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import time

@@ -4,8 +4,6 @@ To add an endpoint, declare its request in `gossipcache.requests`, and list it i
 `handlers.routes`. It is restricted to administrators unless it declares another `required_role`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from inspect import isawaitable
 from math import inf

@@ -3,8 +3,6 @@
 `client.launch` is the other side.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

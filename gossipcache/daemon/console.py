@@ -7,8 +7,6 @@ The page sends its token in the Authorization header. A browser download cannot 
 downloads submit a form to `/ui/save` instead.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from importlib.resources import files

@@ -5,8 +5,6 @@ node outlives it and serves other programs. `client.launch.spawn` takes care of 
 the working directory and file descriptors.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import suppress

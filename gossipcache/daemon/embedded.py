@@ -4,8 +4,6 @@
 (`open_node`).
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

@@ -1,7 +1,5 @@
 """The daemon's HTTP listeners: the control API (on Unix sockets), the gateway and metrics."""
 
-from __future__ import annotations
-
 import os
 import resource
 import socket

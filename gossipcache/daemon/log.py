@@ -10,8 +10,6 @@ Identical events are collapsed into one line per minute with a repeat count. Aud
 (`gossipcache.audit`) are exempt.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import math

@@ -3,8 +3,6 @@
 `background` calls `run_daemon`, and `gossipcache node run` calls `run_foreground`.
 """
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import logging

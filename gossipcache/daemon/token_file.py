@@ -1,7 +1,5 @@
 """Read the file of gateway access tokens, and reload it when it changes."""
 
-from __future__ import annotations
-
 import logging
 import os
 import stat

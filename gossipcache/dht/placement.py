@@ -10,8 +10,6 @@ Every order puts the zones with the fewest copies first.
   (Mirrokni et al., "Consistent Hashing with Bounded Loads", 2018).
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

@@ -6,8 +6,6 @@ Dynamo's preference list. With this many vnodes, the busiest of ten schedulers c
 1.10 times the mean load, as measured by `python -m sim ring`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from array import array

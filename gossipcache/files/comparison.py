@@ -4,8 +4,6 @@ This is the first step of `atomic_write`. It changes no entry of the user, but m
 directories, to learn early whether it can write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable
 from contextlib import closing, suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Reach the entries below a directory through open handles, and never through a symlink."""
 
-from __future__ import annotations
-
 import errno
 from contextlib import closing
 from pathlib import PurePath

@@ -1,7 +1,5 @@
 """Read the files of `--exclude-from`, which have the format of `.gitignore`."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Make room for an update that does not fit beside the old version."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Decide the permissions of an output's entries, and whose existing entries to trust."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import cache
 from stat import S_IWGRP, S_IWOTH

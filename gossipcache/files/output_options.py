@@ -1,7 +1,5 @@
 """What the user and the content ask of an output."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

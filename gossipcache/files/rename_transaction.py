@@ -3,8 +3,6 @@
 This is the last step of `atomic_write`.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterable
 from contextlib import closing, suppress

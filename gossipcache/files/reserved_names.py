@@ -4,8 +4,6 @@ Scans skip an entry with a reserved name, `delete` spares it, and no content may
 programs, such as tar, can still create one. So whoever opens it must not trust what it holds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from zlib import crc32
 

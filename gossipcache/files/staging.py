@@ -3,8 +3,6 @@
 This is the second step of `atomic_write`. Nobody else can reach an entry until it is committed.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 from contextlib import closing, suppress

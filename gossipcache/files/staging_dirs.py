@@ -5,8 +5,6 @@ same file system and have the same group. It is private to its owner. If a kille
 behind, a later export to the same directory removes it.
 """
 
-from __future__ import annotations
-
 from contextlib import closing, suppress
 from zlib import crc32
 

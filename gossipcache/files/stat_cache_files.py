@@ -4,8 +4,6 @@ Both are a checksum followed by a `StatCache`. Losing a cache only costs time. L
 cost the user a file, so it is synced, and its damage is reported.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import suppress

@@ -6,8 +6,6 @@ even on loopback. A missing or empty file is an error and never grants access. C
 requests are rejected in both modes, except for presigned S3 URLs that a token has signed.
 """
 
-from __future__ import annotations
-
 import hmac
 from binascii import a2b_base64
 from collections.abc import Sequence

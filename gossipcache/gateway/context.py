@@ -1,7 +1,5 @@
 """The services that a gateway gives to its front ends and their mirrors."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from gossipcache.auth.trust import TrustStore

@@ -1,7 +1,5 @@
 """Hash streamed content without stalling the event loop."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Protocol

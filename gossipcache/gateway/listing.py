@@ -4,8 +4,6 @@ Names arrive in pages, and each directory has a sorted list of files. A listing 
 opens a directory only when it gets there. So a page costs the same wherever it starts.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing

@@ -3,8 +3,6 @@
 The content streams into one import while it arrives.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing

@@ -4,8 +4,6 @@
 folder exists if it has an entry, or the marker that MKCOL stores.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import aclosing, suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """The marker which says that a home's node may only be started explicitly."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """The locks with which commands take turns to change a home."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager

@@ -1,7 +1,5 @@
 """Read and edit `config.toml`, the only place where settings persist."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Find the home directory that a command uses, and where its checkouts go."""
 
-from __future__ import annotations
-
 import os
 import pwd
 from contextlib import suppress

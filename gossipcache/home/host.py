@@ -4,8 +4,6 @@ A host is identified by its name. Clones share `/etc/machine-id`, and a diskless
 one at each boot.
 """
 
-from __future__ import annotations
-
 import glob
 import os
 import re

@@ -1,7 +1,5 @@
 """The private key of a home's node, and its credentials for a cluster."""
 
-from __future__ import annotations
-
 import os
 
 from gossipcache.auth.credentials import Credentials, decode_credentials, encode_credentials

@@ -1,7 +1,5 @@
 """Ask the user's login shell, whose profile a command that comes through SSH has not read."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from contextlib import suppress

@@ -4,8 +4,6 @@ The lock decides whether a node runs. `node.json` describes its process, and `no
 hosts that have ever held the lock.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -1,7 +1,5 @@
 """Create and read the files and directories that only their owner may see."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """The addresses that a node remembers between runs: its own port, and those of other members."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from gossipcache.home.directory import Home

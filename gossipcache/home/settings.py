@@ -6,8 +6,6 @@ Keys are those of `config.toml`: top-level keys, and one table for each section 
 quickly.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Iterator, Mapping

@@ -4,8 +4,6 @@ Clients prefer a node in the default home, so one that started there by accident
 user's files seem to vanish.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Directories are compared by device and inode, because symlinks and bind mounts g
 many paths.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 from collections.abc import Iterator

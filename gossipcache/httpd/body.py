@@ -1,7 +1,5 @@
 """A fast path for large request bodies, which reads from the socket and bypasses h11."""
 
-from __future__ import annotations
-
 import os
 import re
 import select

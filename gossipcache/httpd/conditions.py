@@ -1,7 +1,5 @@
 """Conditional requests (RFC 9110, section 13)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from email.utils import mktime_tz, parsedate_tz

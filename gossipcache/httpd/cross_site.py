@@ -1,7 +1,5 @@
 """Protect a node's TCP ports against cross-site requests and DNS rebinding."""
 
-from __future__ import annotations
-
 from gossipcache.errors import NotPermitted
 from gossipcache.httpd.exchange import HttpRequest, add_default_port
 from gossipcache.model.ids import Address

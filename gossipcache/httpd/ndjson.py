@@ -1,7 +1,5 @@
 """Newline-delimited JSON responses, used for progress updates and batch results."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable, Callable
 

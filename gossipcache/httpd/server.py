@@ -4,8 +4,6 @@ Once a request's body has been read, the server watches the connection and cance
 the client disconnects.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import socket

@@ -1,7 +1,5 @@
 """Exponential backoff with jitter, for everything that retries at growing intervals."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:

@@ -3,8 +3,6 @@
 That module lies above the model, because a `PartialFailure` holds results.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 

@@ -4,8 +4,6 @@ A command for this machine stands in single quotes, and the CLI adds its own `--
 command for another machine stands in double quotes, because that machine has its own home.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Sequence

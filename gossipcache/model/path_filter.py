@@ -1,7 +1,5 @@
 """Select the files of a directory with patterns in the syntax of gitignore(5)."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress

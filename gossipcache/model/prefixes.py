@@ -1,7 +1,5 @@
 """Check the prefix to which a token or an invite is confined."""
 
-from __future__ import annotations
-
 import re
 
 from gossipcache.model.base_errors import UsageError

@@ -1,7 +1,5 @@
 """Parse and format human-readable sizes, rates, durations and timestamps."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Decide in which order to dial the addresses of a node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from gossipcache.model.ids import Address, NodeId

@@ -4,8 +4,6 @@
 `gossipcache.net.rpc` runs RPCs and `WebSocketPieceChannel` transfers pieces.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol, cast

@@ -10,8 +10,6 @@ persisted, so a restarted node may accept an old datagram once. That is harmless
 updates are signed and versioned.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import lru_cache
 

@@ -8,8 +8,6 @@ handshake and control frames pass through to the library unchanged.
 As with h11, pass bytes to `FrameScanner.feed` and then call `FrameScanner.next_event`.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from msgspec import Struct

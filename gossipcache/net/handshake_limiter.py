@@ -1,7 +1,5 @@
 """Limit the number of inbound connections that have not authenticated yet."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 `gossipcache.net.pool.ConnectionManager` is the real implementation. Tests substitute fakes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Literal, Protocol

@@ -4,8 +4,6 @@ A dial races all the addresses of a node. A node behind a firewall is reached by
 we ask one of the schedulers that it stays connected to, and the scheduler tells it to dial us.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence

@@ -7,8 +7,6 @@ is silent has earned none, and is given up as soon as ever.
 Only answers count. If any message extended a timeout, other traffic would hide a hung disk.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -3,8 +3,6 @@
 Each side assigns its own call IDs, by which responses and cancellations refer to requests.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -5,8 +5,6 @@ certificate identifies a node by its public key, and `gossipcache.net.connection
 dialler reached the node it expected.
 """
 
-from __future__ import annotations
-
 import hmac
 import os
 import ssl

@@ -5,8 +5,6 @@ needs them because a read may have to write during a renegotiation. TLS 1.3 has 
 to a key update may wait for our next write (RFC 8446, section 4.6.3).
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable
 

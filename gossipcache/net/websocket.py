@@ -6,8 +6,6 @@ bypasses the event loop: a blocking thread sends it from its file, and another p
 `PieceSink`.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Sequence
 from contextlib import suppress

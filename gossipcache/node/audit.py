@@ -1,7 +1,5 @@
 """The audit log: one event for each import, deletion, push and change of cluster policy."""
 
-from __future__ import annotations
-
 import logging
 from contextvars import ContextVar
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A small import or lookup mostly waits for the disk and for other nodes, and a ba
 about as long. A request that arrives when the node is idle is not delayed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """The cluster's members as commands see them: names, permissions and requests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

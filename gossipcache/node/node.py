@@ -4,8 +4,6 @@ An operation is a method of `Node` if that adds metrics, progress or warnings to
 gateways share it with the control API. Any other is called on its service, in `Node.services`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """The progress of a command. Worker threads update it, and the event loop reports it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager

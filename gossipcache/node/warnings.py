@@ -4,8 +4,6 @@ A name is resolved deep inside a command, but only the caller knows how to reach
 field of the result, or through an HTTP header.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

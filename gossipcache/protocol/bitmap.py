@@ -7,8 +7,6 @@ The operators for sets are used as they are: `a | b` is the union, `a & b` the i
 `a & ~b` the difference. Other arithmetic on bitmaps has a name here.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass

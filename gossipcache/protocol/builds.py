@@ -1,7 +1,5 @@
 """The warnings about mixed builds, which `status`, `doctor` and the console share."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gossipcache.errors import UnsupportedVersion

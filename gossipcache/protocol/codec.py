@@ -8,8 +8,6 @@ A `Message` is a map with its type under the key "t". Unknown types, missing key
 values are errors. Unknown keys are ignored for forward compatibility.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import cache
 from types import UnionType

@@ -1,7 +1,5 @@
 """Check content against the digest that a manifest has for a file."""
 
-from __future__ import annotations
-
 import hashlib
 
 from blake3 import blake3

@@ -4,8 +4,6 @@ An index is an OCI manifest or image index. These have more fields than appear h
 gateway needs those.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import Annotated
 

@@ -11,8 +11,6 @@ A smaller directory has smaller leaves, and no padding. The leaf size alone tell
 is part of the blob's id, so a manifest cannot give a verified blob another layout.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """What a node tells its client about some content, so that the client can compare an output."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from gossipcache.model.results import FetchResult

@@ -6,8 +6,6 @@ which every trusted member holds. The *root key* signs the list of valid signing
 only in the recovery file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Annotated, Literal
 

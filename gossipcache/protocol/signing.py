@@ -7,8 +7,6 @@ Up to 16 manifests can share one signature over the root of a Merkle tree. Each 
 inclusion proof, so it can be verified independently of the others.
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Iterator, Sequence
 from functools import lru_cache

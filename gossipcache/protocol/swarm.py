@@ -1,7 +1,5 @@
 """The interface through which a download obtains parents and reports its progress."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Protocol

@@ -7,8 +7,6 @@ One counter for each publisher would not do, because a restored disk or a wrong 
 it. A write without a quorum therefore has a random branch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Annotated
 

@@ -5,8 +5,6 @@ constant time. It does not need to be collision resistant, because a node can on
 own set.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from collections.abc import Iterator

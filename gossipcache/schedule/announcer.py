@@ -5,8 +5,6 @@ wait for a short random delay and then *rebalance*: we recompute the replicas of
 batches, so that neither this node nor a new replica is overloaded.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections import deque

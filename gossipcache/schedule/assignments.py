@@ -5,8 +5,6 @@ child needs none, so it has no parents and holds no slots. Each assignment consi
 of about `MAX_CANDIDATES` nodes, so that the cost of scoring does not grow with the swarm.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

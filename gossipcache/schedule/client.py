@@ -1,7 +1,5 @@
 """The peer side of scheduling: announcements, holder lookups and download sessions."""
 
-from __future__ import annotations
-
 from collections.abc import (
     AsyncIterator,
     Callable,

@@ -1,7 +1,5 @@
 """A scheduler's table of announced tasks and their holders (sans-I/O)."""
 
-from __future__ import annotations
-
 import random
 from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator

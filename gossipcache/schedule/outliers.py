@@ -4,8 +4,6 @@ We use the Hampel identifier (Hampel, 1974), which is based on the median and th
 deviation (MAD), because a few extreme values would distort the mean and standard deviation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from statistics import median
 

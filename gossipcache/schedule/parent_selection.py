@@ -7,8 +7,6 @@ Scores are rounded, and ties are broken by rendezvous hashing (Thaler and Ravish
 child and parent IDs. This spreads children evenly and deterministically over equivalent parents.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence

@@ -6,8 +6,6 @@ when the child registers, when it loses a parent or is blocked, shortly after a 
 appears, and otherwise every `REASSIGN_INTERVAL_S`.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections import Counter

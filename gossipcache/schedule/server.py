@@ -1,7 +1,5 @@
 """The scheduler's RPC handlers and timer loop."""
 
-from __future__ import annotations
-
 from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass

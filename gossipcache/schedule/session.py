@@ -8,8 +8,6 @@ The child returns to the owner as soon as its backoff allows. Replicas share no 
 children of each form a swarm of their own, and every swarm costs the source one copy.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Collection
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ still short when its wait ends is examined, and filed under a `Shortage`.
 A healthy cluster has no suspects, and so no timer. A report takes the sizes of two sets.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Collection
 from math import inf

@@ -5,8 +5,6 @@ connection. Replay by another node is therefore impossible, so batches need no t
 and are unaffected by clock errors.
 """
 
-from __future__ import annotations
-
 from gossipcache.errors import IntegrityError
 from gossipcache.model.ids import NodeId
 from gossipcache.protocol.codec import decode, encode

@@ -1,7 +1,5 @@
 """The scheduler's data model: download sessions, swarms, and its view of the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from math import inf

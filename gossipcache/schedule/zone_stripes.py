@@ -9,8 +9,6 @@ whose parents are recomputed. A child that receives nothing from a stripe takes 
 of the progress that its fetcher reports.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from math import inf
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Remember the digests of the files that were sent or received, so that they are read only once."""
 
-from __future__ import annotations
-
 from pathlib import PurePath
 from typing import Literal
 

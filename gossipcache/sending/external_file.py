@@ -3,8 +3,6 @@
 A hard link would fail on a read-only or foreign file system, and a copy would need space.
 """
 
-from __future__ import annotations
-
 import errno
 from bisect import bisect_right
 from collections.abc import Callable, Iterable

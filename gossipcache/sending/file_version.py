@@ -12,8 +12,6 @@ In each doubtful case, `confirm` reads the file again. If two passes agree, the 
 bytes at every moment between them.
 """
 
-from __future__ import annotations
-
 import errno
 import threading
 import time

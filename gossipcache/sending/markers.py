@@ -9,8 +9,6 @@ The marker with the number 0 is in DIR, and the others are in each DIR/NAME that
 Scans and `--delete` ignore them, because they are named like staging directories.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress

@@ -1,7 +1,5 @@
 """The disk of a temporary node, whose store reads the user's files in place."""
 
-from __future__ import annotations
-
 import dataclasses
 import errno
 import threading

@@ -1,7 +1,5 @@
 """Expand a wildcard in the last component of a remote source, as a shell would."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from contextlib import suppress

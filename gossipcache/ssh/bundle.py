@@ -9,8 +9,6 @@ NumPy is a third of all this, and only a permanent node needs it, so it has an a
 The archive for other architectures has only our package, and a script that installs the rest.
 """
 
-from __future__ import annotations
-
 import gzip
 import importlib.metadata
 import importlib.util

@@ -3,8 +3,6 @@
 This uses threads, because a host that is up to date finishes sooner than Trio can be imported.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import select

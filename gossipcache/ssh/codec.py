@@ -4,8 +4,6 @@ A message is `_MARKER`, a length of four bytes, and MessagePack. Both sides run 
 the format has no version.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from gossipcache.errors import ProtocolError

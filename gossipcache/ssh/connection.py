@@ -3,8 +3,6 @@
 A host is not trusted: whatever it prints is parsed within bounds, and is never executed.
 """
 
-from __future__ import annotations
-
 import fcntl
 import logging
 import math

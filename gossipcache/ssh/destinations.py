@@ -1,7 +1,5 @@
 """Parse and validate the hosts and directories that the user names."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Report the hosts on which a command has failed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Protocol

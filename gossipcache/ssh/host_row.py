@@ -1,7 +1,5 @@
 """Keep the status of one host current, for `send` and for an export to hosts."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable

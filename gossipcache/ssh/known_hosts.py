@@ -1,7 +1,5 @@
 """The hosts that this machine has added, which later commands reach in the same way."""
 
-from __future__ import annotations
-
 import msgspec
 
 from gossipcache.errors import UsageError

@@ -3,8 +3,6 @@
 Each runs `scripts/lane.sh` instead of Python, so it costs the host little and leaves nothing.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import subprocess

@@ -4,8 +4,6 @@ Every host is tried without prompts first. If it refuses, ssh gets the terminal,
 `ControlMaster` through which our other logins pass. We never see an answer.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import threading

@@ -1,7 +1,5 @@
 """Decide whether and when to log in again after an outage. The next login resumes by itself."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import trio

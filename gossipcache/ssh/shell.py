@@ -1,7 +1,5 @@
 """Read the scripts in `scripts/`, and turn them into commands for hosts that have only `sh`."""
 
-from __future__ import annotations
-
 from functools import cache
 from pathlib import Path
 

@@ -7,8 +7,6 @@ in order. Each end offers a pipe in place of the first lane, so nothing above it
 This uses threads, because a host runs without Trio. Both classes close the lanes that they get.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import threading

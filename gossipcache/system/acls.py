@@ -1,7 +1,5 @@
 """Read POSIX ACLs, which Linux keeps in extended attributes; see acl(5)."""
 
-from __future__ import annotations
-
 import errno
 import os
 import struct

@@ -1,7 +1,5 @@
 """Describe an unexpected exception well enough to find its cause."""
 
-from __future__ import annotations
-
 from traceback import walk_tb
 
 from gossipcache.errors import (

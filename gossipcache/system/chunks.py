@@ -1,7 +1,5 @@
 """Read and write files in chunks small enough to stay in the CPU cache."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING

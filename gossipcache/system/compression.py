@@ -8,8 +8,6 @@ A compressed block is one byte with the number of planes (1 or 4), and a Zstanda
 the planes in order. Zstandard is imported on first use, because a fast link never needs it.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import deque

@@ -8,8 +8,6 @@ OS errors, a limit on threads, `NoSpace` and `NotPermitted` are expected and log
 other exception is a bug: it is logged with a traceback, which also fails a simulation.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager

@@ -4,8 +4,6 @@ The sans-I/O cores return each decision with its reason, and their drivers write
 written for a piece, so a larger file does not make the log longer.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

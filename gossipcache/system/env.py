@@ -8,8 +8,6 @@ Pass whole functions to `Env.workers.run`, not individual `Disk` calls, so that 
 covers many system calls.
 """
 
-from __future__ import annotations
-
 import errno
 import random
 from collections.abc import Callable, Iterable

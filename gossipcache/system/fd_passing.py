@@ -1,7 +1,5 @@
 """Pass file descriptors and read peer credentials over Unix sockets; see unix(7)."""
 
-from __future__ import annotations
-
 import socket
 from array import array
 from collections.abc import Callable, Iterable

@@ -4,8 +4,6 @@ A child inherits every open descriptor. That would keep locks held and ports bou
 child exits, and would prevent a node from noticing that its client was killed.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from threading import RLock

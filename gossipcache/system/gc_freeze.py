@@ -1,7 +1,5 @@
 """Keep the garbage collector away from the modules that a process imports at startup."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 from contextlib import contextmanager

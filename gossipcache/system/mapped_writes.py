@@ -7,8 +7,6 @@ A file system in memory maps a page writable as soon as it is read, so its times
 Flushing a file would bring back the faults too, but an import of new files would wait for the disk.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -3,8 +3,6 @@
 `prometheus_client` is slow to load, so the CLI and the library must not import this module.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Read the mount table of this process; see proc_pid_mountinfo(5)."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -5,8 +5,6 @@ therefore check the other's owner before they send or read a byte. Root is no ex
 would have to refuse the other end anyway.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterable

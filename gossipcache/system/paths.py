@@ -4,8 +4,6 @@ The functions of `os.path` take every `OSError` for a missing file, and so do th
 These raise it, unless it says that the path leads nowhere.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterator

@@ -11,8 +11,6 @@ source is checked while its budget is exhausted.
 This module does no I/O. Callers pass in the monotonic time, in seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 
 MAX_BURST_S = 0.25

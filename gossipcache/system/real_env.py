@@ -1,7 +1,5 @@
 """The production `Env`, backed by real sockets, files and threads."""
 
-from __future__ import annotations
-
 import logging
 import os
 import random

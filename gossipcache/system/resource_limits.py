@@ -1,7 +1,5 @@
 """The resource limits that a node needs, which its process may not have inherited."""
 
-from __future__ import annotations
-
 import os
 import resource
 import threading

@@ -1,7 +1,5 @@
 """Run the Trio loop of a command, so that a signal cancels its tasks in an orderly way."""
 
-from __future__ import annotations
-
 import signal
 import threading
 import time

@@ -4,8 +4,6 @@ The result only decides who shares a turn in a queue, so we give up where a sear
 The descriptors of other users are hidden, unless we are root.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Collection, Iterator

@@ -5,8 +5,6 @@ sock_diag(7) looks one up by its addresses, in constant time. Some kernels and s
 if it gives no answer, we search the listings in /proc/net (see proc_net(5)).
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from contextlib import suppress

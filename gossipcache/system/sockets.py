@@ -1,7 +1,5 @@
 """The TCP and UDP implementation of `gossipcache.system.env.Network`."""
 
-from __future__ import annotations
-
 import array
 import errno
 import fcntl

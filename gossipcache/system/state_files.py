@@ -4,8 +4,6 @@ A node that went on without one of them would overwrite it, or delete what it li
 read fails the start. Only the user can tell an outage of the disk from a bad sector.
 """
 
-from __future__ import annotations
-
 import errno
 import shlex
 from collections.abc import Iterator

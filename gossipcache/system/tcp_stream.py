@@ -4,8 +4,6 @@ The socket is in blocking mode, so that a thread can transfer a whole record in 
 without the GIL. The event loop passes MSG_DONTWAIT instead.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import mmap

@@ -1,7 +1,5 @@
 """Read the text files that people type, paste or save with an editor."""
 
-from __future__ import annotations
-
 import codecs
 import re
 from pathlib import Path

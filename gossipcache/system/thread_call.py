@@ -4,8 +4,6 @@ The library runs inside other programs, where `ThreadPoolExecutor` will not do: 
 the main thread has ended. A thread that lingers could also hold a lock while the program forks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from threading import Thread
 

@@ -1,7 +1,5 @@
 """Tell whether another user may connect to a Unix socket, as access(2) does for the caller."""
 
-from __future__ import annotations
-
 import errno
 import os
 import pwd

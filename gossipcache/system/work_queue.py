@@ -10,8 +10,6 @@ overtaken it, or once nothing ends. For the same reason, a job that another job 
 deadlock behind it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from math import inf

@@ -1,7 +1,5 @@
 """The uses of Zstandard that patches and compressed blocks have in common."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from compression import zstd
 

@@ -12,8 +12,6 @@ This module does no I/O. Times are in seconds on the monotonic clock.
 - We do the same for an upload on a long path that is not full, which takes nothing from the others.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Hashable
 from math import inf

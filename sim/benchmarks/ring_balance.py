@@ -4,8 +4,6 @@ Rings are built from random node IDs without running a cluster. Timings use CPU 
 are meaningful on a busy machine.
 """
 
-from __future__ import annotations
-
 import random
 import statistics
 import time

@@ -4,8 +4,6 @@ Each case runs in its own process so that peak memory can be attributed to it. W
 sample as well as the overall rate, because on a busy machine memory stalls inflate even CPU time.
 """
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import resource

@@ -1,7 +1,5 @@
 """The `check-determinism` command."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The `mutants` command."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Options and argument parsing shared by the commands."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

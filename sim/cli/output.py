@@ -1,7 +1,5 @@
 """Print run reports and save failing runs."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict
 from pathlib import Path

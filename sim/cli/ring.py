@@ -1,7 +1,5 @@
 """The `ring` command."""
 
-from __future__ import annotations
-
 import json
 import sys
 from dataclasses import asdict

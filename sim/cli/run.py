@@ -1,7 +1,5 @@
 """The `list`, `run` and `replay` commands."""
 
-from __future__ import annotations
-
 import json
 import logging
 import sys

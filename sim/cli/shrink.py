@@ -1,7 +1,5 @@
 """The `shrink` and `report` commands."""
 
-from __future__ import annotations
-
 import json
 import logging
 import sys

@@ -1,7 +1,5 @@
 """The `swarm` command."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

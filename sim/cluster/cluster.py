@@ -1,7 +1,5 @@
 """The simulated cluster and the client operations that scenarios run on it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from contextlib import ExitStack, aclosing, closing

@@ -1,7 +1,5 @@
 """Report unexpected errors logged by simulated nodes as violations."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Callable, Iterator

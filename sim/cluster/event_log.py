@@ -5,8 +5,6 @@ process starts and exits, and client operations. It is collected only when a rep
 Nodes are identified by machine name, and times are in virtual seconds.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Manage simulated machines and the lifecycle of their nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial

@@ -4,8 +4,6 @@ A record's versions increase, so checking that reads are linearizable needs no s
 not return a version below any that was observed before the read began.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 

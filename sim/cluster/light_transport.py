@@ -4,8 +4,6 @@ Everything above `gossipcache.net.connection` runs unmodified, including connect
 piece channels. Each message travels as one segment of a simulated stream.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress

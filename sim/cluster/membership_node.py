@@ -1,7 +1,5 @@
 """Membership-only nodes, for simulating clusters with thousands of members."""
 
-from __future__ import annotations
-
 import trio
 
 from gossipcache.node.wiring import NodeServices

@@ -4,8 +4,6 @@ The oracle tracks the versions of each name, and checks reads, disk writes, serv
 changes against them. It is a passive observer and never influences the run.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import tarfile

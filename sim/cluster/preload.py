@@ -1,7 +1,5 @@
 """Fill the member tables directly, so that large simulations can skip the join phase."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gossipcache.dht.membership.member import Member

@@ -4,8 +4,6 @@ OpenSSL's random number generator cannot be seeded and certificates are slow to 
 nodes exchange their admissions in plaintext. Authorization still uses production code.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import lru_cache

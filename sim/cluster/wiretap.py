@@ -3,8 +3,6 @@
 The wiretap is passive and is installed only when a report is requested.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Callable, Iterator

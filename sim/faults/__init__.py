@@ -4,8 +4,6 @@ Start with `base`. Each fault type is a class in one of the modules here, and ha
 `sim.faults.injection`.
 """
 
-from __future__ import annotations
-
 from typing import get_args
 
 from sim.faults.base import Fault, fault_kind

@@ -1,7 +1,5 @@
 """The base class of all faults."""
 
-from __future__ import annotations
-
 import msgspec
 
 

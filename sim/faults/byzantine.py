@@ -3,8 +3,6 @@
 The node is otherwise correct, and recovers after `for_s` seconds or a restart.
 """
 
-from __future__ import annotations
-
 from sim.faults.base import Fault
 
 

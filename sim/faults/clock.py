@@ -1,7 +1,5 @@
 """Wall clock faults. The monotonic clock, and therefore every timer, is unaffected."""
 
-from __future__ import annotations
-
 from sim.faults.base import Fault
 
 

@@ -1,7 +1,5 @@
 """Disk faults."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from sim.faults.base import Fault

@@ -1,7 +1,5 @@
 """Network faults."""
 
-from __future__ import annotations
-
 from sim.faults.base import Fault
 from sim.network.impairment import Carrier
 

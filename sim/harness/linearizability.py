@@ -3,8 +3,6 @@
 Used by both the record model tests and the simulated clusters.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from gossipcache.model.ids import TaskId

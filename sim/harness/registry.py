@@ -3,8 +3,6 @@
 See `sim.harness.scenario` for how the cluster of a run is built.
 """
 
-from __future__ import annotations
-
 import gc
 import logging
 import math

@@ -1,7 +1,5 @@
 """Define the `scenario` decorator, which sets up a cluster and checks each run."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict, dataclass
 from functools import partial

@@ -5,8 +5,6 @@ run the earliest event or jump to the earliest deadline, and then returns zero. 
 simulation through the `Clock` interface, with no separate driver task.
 """
 
-from __future__ import annotations
-
 import gc
 import math
 from collections.abc import Callable

@@ -4,8 +4,6 @@ This depends on Trio internals (`TRIO_INTERNALS`) to seed the scheduling order a
 queue. Every run checks for them, so an incompatible Trio fails with a clear error.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable

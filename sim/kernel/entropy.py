@@ -4,8 +4,6 @@ Each consumer has its own named stream (`node/n1`, `workload`), so an extra draw
 not affect any other. `patch_nondeterminism` covers the sources that libraries use directly.
 """
 
-from __future__ import annotations
-
 import gc
 import hashlib
 import os

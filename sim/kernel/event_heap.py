@@ -1,7 +1,5 @@
 """The priority queue of scheduled events."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 from typing import Any

@@ -8,8 +8,6 @@ Calls from C code or through `from time import monotonic` cannot be intercepted;
 `tests/test_layers.py` forbids such imports.
 """
 
-from __future__ import annotations
-
 import builtins
 import io
 import os

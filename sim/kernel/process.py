@@ -1,7 +1,5 @@
 """Suspend, kill and slow down groups of Trio tasks as if they were OS processes."""
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from contextvars import ContextVar

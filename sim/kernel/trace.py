@@ -1,7 +1,5 @@
 """A rolling digest of all network and disk activity. Equal digests mean identical runs."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import struct

@@ -4,8 +4,6 @@ The same runs are then repeated on unmodified code, so that a scenario that alwa
 count as detecting a mutant.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass

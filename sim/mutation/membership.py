@@ -1,7 +1,5 @@
 """Mutants of failure detection and membership state."""
 
-from __future__ import annotations
-
 from sim.mutation.mutant import Mutant
 
 MEMBERSHIP_MUTANTS = (

@@ -4,8 +4,6 @@ This module must not import the code under test, because a mutant has to be inst
 target module is loaded.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass

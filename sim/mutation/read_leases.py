@@ -1,7 +1,5 @@
 """Mutants of read leases."""
 
-from __future__ import annotations
-
 from sim.mutation.mutant import Mutant
 
 READ_LEASE_MUTANTS = (

@@ -1,7 +1,5 @@
 """The registry of all mutants, by name."""
 
-from __future__ import annotations
-
 from sim.mutation.membership import MEMBERSHIP_MUTANTS
 from sim.mutation.mutant import Mutant
 from sim.mutation.read_leases import READ_LEASE_MUTANTS

@@ -1,7 +1,5 @@
 """Mutants that reintroduce bugs reported in other systems, for the regression scenarios."""
 
-from __future__ import annotations
-
 from sim.mutation.mutant import Mutant
 
 REGRESSION_MUTANTS = (

@@ -1,7 +1,5 @@
 """Mutants of record placement on the hash ring."""
 
-from __future__ import annotations
-
 from sim.mutation.mutant import Mutant
 
 RING_MUTANTS = (

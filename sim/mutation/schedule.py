@@ -1,7 +1,5 @@
 """Mutants of holder tracking and parent selection."""
 
-from __future__ import annotations
-
 from sim.mutation.mutant import Mutant
 
 SCHEDULER_MUTANTS = (

@@ -4,8 +4,6 @@ The subprocess, `python -m sim.mutation.worker`, reads its job as JSON from stdi
 line of JSON per run.
 """
 
-from __future__ import annotations
-
 import json
 import resource
 import signal

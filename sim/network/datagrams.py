@@ -1,7 +1,5 @@
 """Simulated UDP, with loss, delay, duplication, corruption and reordering."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections import deque

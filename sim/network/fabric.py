@@ -4,8 +4,6 @@ A packet waits for the sender's uplink, travels for the link latency and then pa
 receiver's downlink.
 """
 
-from __future__ import annotations
-
 import random
 from abc import ABC, abstractmethod
 from collections import Counter

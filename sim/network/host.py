@@ -4,8 +4,6 @@ The simulation replaces streams and datagrams rather than sockets. That interfac
 contract test suite covers both implementations, and everything above it runs unmodified.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Link impairments modeled on Linux netem: loss, delay, rate limits and duplication."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple

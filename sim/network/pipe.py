@@ -3,8 +3,6 @@
 Lost segments are retransmitted in order, and segments that hit a partition stall until it heals.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """A simulated `gossipcache.system.env.ByteStream`, built from two pipes."""
 
-from __future__ import annotations
-
 import errno
 import operator
 from collections.abc import Awaitable, Callable

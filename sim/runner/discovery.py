@@ -1,7 +1,5 @@
 """Find scenarios by importing every module in `sim.scenarios`."""
 
-from __future__ import annotations
-
 import pkgutil
 from importlib import import_module
 

@@ -11,8 +11,6 @@ rescheduled or skipped. A fault fires at `at_s` or when the scenario injects it,
 scenario uses its own.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated, Literal
 

@@ -1,7 +1,5 @@
 """Run many simulations in worker processes and summarize the results."""
 
-from __future__ import annotations
-
 import logging
 import multiprocessing
 import statistics

@@ -7,8 +7,6 @@ A real file of that size has 1,024 pieces of 1 MiB, but a run costs CPU time in 
 pieces. Large clusters and most scenarios with faults therefore send 256 pieces of 4 MiB.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Attack the cluster from admitted but malicious members."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Inject random faults under load and check that the cluster recovers."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from typing import get_args

@@ -4,8 +4,6 @@ The invariants are listed in `docs/explanation/membership-and-records.md`. A run
 thousands of seeds can cover the combinations of size, fault, timing and operator action.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Distribute and delete content."""
 
-from __future__ import annotations
-
 import trio
 
 from gossipcache.errors import EntryNotFound, NotPermitted

@@ -1,7 +1,5 @@
 """Measure membership convergence after mass joins, partitions and restarts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import trio

@@ -1,7 +1,5 @@
 """Keep the required copies although nodes share machines or cannot be relied on."""
 
-from __future__ import annotations
-
 import trio
 
 from sim.cluster.cluster import PIECE_BYTES

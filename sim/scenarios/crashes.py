@@ -1,7 +1,5 @@
 """Kill replicas, parents and importers at critical moments."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import trio

@@ -1,7 +1,5 @@
 """Delete tasks while their holders are offline, partitioned, wiped or rolled back."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Import directories and streams while nodes crash."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from operator import methodcaller
 

@@ -1,7 +1,5 @@
 """Fill and corrupt disks, and interrupt writes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Make a disk fail for seconds or minutes, and then return."""
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 from pathlib import PurePath

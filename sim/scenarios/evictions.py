@@ -1,7 +1,5 @@
 """Evict and drain the same files on several nodes at once."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

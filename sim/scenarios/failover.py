@@ -1,7 +1,5 @@
 """Fail record replicas and check that clients are unaffected and records are repaired."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Measure the latency and false positive rate of failure detection."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Callable, Container
 

@@ -1,7 +1,5 @@
 """Read through caches that are full, with several workers on each machine."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import trio

@@ -1,7 +1,5 @@
 """Freeze a holder; a reader must not wait for it if another has the file."""
 
-from __future__ import annotations
-
 import trio
 
 from gossipcache.model.config import TransferConfig

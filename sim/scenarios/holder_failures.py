@@ -1,7 +1,5 @@
 """Kill, stall and wipe holders and parents."""
 
-from __future__ import annotations
-
 import trio
 
 from sim.cluster.cluster import PIECE_BYTES, SimCluster

@@ -1,7 +1,5 @@
 """Measure the background traffic of an idle cluster."""
 
-from __future__ import annotations
-
 import trio
 
 from sim.cluster.cluster import SimCluster

@@ -1,7 +1,5 @@
 """Run the membership protocol on hundreds of nodes, or on a thousand in `make scale`."""
 
-from __future__ import annotations
-
 import trio
 
 from sim.faults import Kill, Loss, Restart

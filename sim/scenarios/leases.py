@@ -1,7 +1,5 @@
 """Run many peers that hold leases with a few schedulers."""
 
-from __future__ import annotations
-
 import trio
 
 from sim.faults import Kill, PowerLoss, Restart

@@ -1,7 +1,5 @@
 """Check that record reads and writes are linearizable under faults."""
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Choose among several links to a holder."""
 
-from __future__ import annotations
-
 import trio
 
 from gossipcache.system.env import Interface

@@ -1,7 +1,5 @@
 """Stop, pause, move and partition individual members."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Transfer files across joins, partitions and restarts."""
 
-from __future__ import annotations
-
 import trio
 
 from gossipcache.model.results import ExportResult

@@ -4,8 +4,6 @@ These runs are fast and expose many membership bugs. Few of the faults matter to
 which also makes them a good test of the shrinker.
 """
 
-from __future__ import annotations
-
 import random
 
 import trio

@@ -4,8 +4,6 @@ The seed decides the sides, the roles, a firewall, the stops and restarts, the l
 and how one more machine goes for good. No node has a seed address, as after any real restart.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial

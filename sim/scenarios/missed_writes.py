@@ -1,7 +1,5 @@
 """Ask a machine without a quorum about the names that were written while it was off."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import trio

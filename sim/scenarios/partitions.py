@@ -1,7 +1,5 @@
 """Write on both sides of a partition, and check that no acknowledged write is lost."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 

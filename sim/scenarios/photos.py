@@ -1,7 +1,5 @@
 """Read files of one piece, which travel inline in several parts."""
 
-from __future__ import annotations
-
 import trio
 
 from gossipcache.model.config import TransferConfig

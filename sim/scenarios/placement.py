@@ -1,7 +1,5 @@
 """Spread a dataset over the cluster, and keep a checkpoint's copies in few sets of machines."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from itertools import cycle

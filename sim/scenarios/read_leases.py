@@ -1,7 +1,5 @@
 """Read names and paths under leases while they are replaced; the history must be linearizable."""
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence

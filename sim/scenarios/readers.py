@@ -1,7 +1,5 @@
 """Read one file on many nodes at once, as a stream or in small ranges."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """Pause, partition, wipe and kill record replicas."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import trio

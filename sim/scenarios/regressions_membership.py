@@ -3,8 +3,6 @@
 Each scenario is named after the system and issue number, and runs only the membership layer.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import trio

@@ -3,8 +3,6 @@
 Each scenario is named after the system and issue number, and runs full nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import trio

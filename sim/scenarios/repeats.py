@@ -1,7 +1,5 @@
 """Write the content that a name already has, while another machine's change awaits its replay."""
 
-from __future__ import annotations
-
 import trio
 
 from gossipcache.errors import EntryNotFound

@@ -1,7 +1,5 @@
 """Replace, copy, move and roll back names while they are being read."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Awaitable, Callable

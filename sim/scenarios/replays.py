@@ -3,8 +3,6 @@
 All nodes have the default settings. `sim.cluster.invariants.causality` judges the results.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 

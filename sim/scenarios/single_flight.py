@@ -1,7 +1,5 @@
 """Create one name from many callers, while creators fail and die."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Slow a healthy cluster down; no call may fail, and no machine may be blamed."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Broadcast files and directories of everyday sizes, with the leaves that the product chooses."""
 
-from __future__ import annotations
-
 import trio
 
 from gossipcache.model.config import TransferConfig

@@ -1,7 +1,5 @@
 """Import, export and delete batches of small files under faults."""
 
-from __future__ import annotations
-
 import trio
 
 from gossipcache.errors import EntryNotFound, GossipcacheError

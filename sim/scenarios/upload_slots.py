@@ -1,7 +1,5 @@
 """Queue many children at a parent with one upload slot and a slow link."""
 
-from __future__ import annotations
-
 import trio
 
 from gossipcache.model.config import TransferConfig

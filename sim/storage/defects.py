@@ -4,8 +4,6 @@ The page cache masks a lost or misdirected write until power is lost or the cach
 Affected ranges are marked corrupt so that the invariants blame the disk rather than the node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

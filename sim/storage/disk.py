@@ -10,8 +10,6 @@ Example:
 After `crash`, every call on the old `SimDisk` raises `DiskCrashed`.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import random

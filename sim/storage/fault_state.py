@@ -1,7 +1,5 @@
 """Track the defects of a simulated disk and how often they take effect."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterator
 from contextlib import contextmanager

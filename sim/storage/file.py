@@ -1,7 +1,5 @@
 """A simulated `gossipcache.system.filesystem.DiskFile`."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import PurePath

@@ -8,8 +8,6 @@ This models only what POSIX guarantees, so a new file survives only if its direc
 one exception is that renames across directories are atomic, as on every journaling file system.
 """
 
-from __future__ import annotations
-
 import copy
 import errno
 import math

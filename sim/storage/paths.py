@@ -1,7 +1,5 @@
 """Path resolution for the simulated disk, with the same errno values as the real system calls."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import PurePath

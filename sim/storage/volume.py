@@ -1,7 +1,5 @@
 """The operations on the inodes of a simulated disk, with their cost, faults and crash points."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -1,7 +1,5 @@
 """`cluster add`, with real nodes on loopback and a stand-in for cron."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests for enrollment when an address in the invite token does not admit the node."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import threading

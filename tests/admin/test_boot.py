@@ -1,7 +1,5 @@
 """Tests for starting the node at boot, with stand-ins for loginctl and crontab."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import time

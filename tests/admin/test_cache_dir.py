@@ -1,7 +1,5 @@
 """Where `cluster add --cache-dir` puts a home. `test_guides.py` runs nodes in such homes."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for starting and stopping a node while other commands use it."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossipcache.admin import lifecycle

@@ -1,7 +1,5 @@
 """Tests for formatting, parsing and authenticating invite tokens."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

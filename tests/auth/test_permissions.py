@@ -1,7 +1,5 @@
 """Tests for the names that a peer may write."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossipcache.auth.permissions import may_peer_write

@@ -1,7 +1,5 @@
 """Tests for admissions, revocations and signing key rotation."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossipcache.auth import trust as trust_module

@@ -1,7 +1,5 @@
 """Tests for the chart of a broadcast."""
 
-from __future__ import annotations
-
 from xml.etree import ElementTree
 
 from bench.chart import draw_chart, parse_broadcast

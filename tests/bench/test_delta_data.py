@@ -1,7 +1,5 @@
 """Tests for the data of the `delta` benchmark."""
 
-from __future__ import annotations
-
 import sqlite3
 import tarfile
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests for the clock that slows other processes down."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

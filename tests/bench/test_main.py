@@ -1,7 +1,5 @@
 """Tests for the list of benchmarks."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for interleaved runs and their statistics."""
 
-from __future__ import annotations
-
 import pytest
 
 from bench.measure import (

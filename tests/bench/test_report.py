@@ -1,7 +1,5 @@
 """Tests for the Markdown and JSON output of benchmarks."""
 
-from __future__ import annotations
-
 from bench.measure import MIB, Sample, summarize_samples
 from bench.report import Figure, Report
 

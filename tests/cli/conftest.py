@@ -1,7 +1,5 @@
 """Fixtures that run commands in-process against an embedded node."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

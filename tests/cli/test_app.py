@@ -1,7 +1,5 @@
 """Tests for help, error reporting and start-up, which all commands share."""
 
-from __future__ import annotations
-
 import ast
 import json
 import re

@@ -1,7 +1,5 @@
 """Tests for `cluster`, `join`, `members` and `ring`."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

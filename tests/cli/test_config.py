@@ -1,7 +1,5 @@
 """Tests for the `config` commands."""
 
-from __future__ import annotations
-
 import stat
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for the `doctor` command."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for the commands on a folder of separate entries."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import stat

@@ -1,7 +1,5 @@
 """Tests for the ways in which `follow` ends. `tests/e2e/test_follow.py` lets it run."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterator

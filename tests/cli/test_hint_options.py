@@ -1,7 +1,5 @@
 """Check that a hint names only options that its caller has."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import os

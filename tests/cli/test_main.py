@@ -1,7 +1,5 @@
 """Tests for process-level behavior: closed descriptors, full disks, broken pipes and signals."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

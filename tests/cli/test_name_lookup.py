@@ -1,7 +1,5 @@
 """Tests for names that are spelled like folders."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for the commands that work with names, versions and selected files, on real nodes."""
 
-from __future__ import annotations
-
 import io
 import os
 import shlex

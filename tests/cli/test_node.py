@@ -1,7 +1,5 @@
 """Tests for the `node` commands."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cli.conftest import RunCli

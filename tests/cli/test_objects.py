@@ -1,7 +1,5 @@
 """Tests for `import`, `export`, `stat` and `delete`."""
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Tests for requests to a node of another build."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Tests for terminal output."""
 
-from __future__ import annotations
-
 from contextlib import redirect_stderr, redirect_stdout
 
 import pytest

@@ -1,7 +1,5 @@
 """Root's commands leave nothing in another user's home, and what is there can be given back."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

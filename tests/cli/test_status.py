@@ -1,7 +1,5 @@
 """Tests for `status`, and that every byte on the disk is accounted for and can be freed."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

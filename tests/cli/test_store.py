@@ -1,7 +1,5 @@
 """Tests for `ls`, `pin`, `unpin`, `gc` and `verify`."""
 
-from __future__ import annotations
-
 import os
 from unittest.mock import AsyncMock
 

@@ -3,8 +3,6 @@
 `tests/promises/test_delete_histories.py` has the rule. These are the cases outside its table.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shlex

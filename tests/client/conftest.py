@@ -1,7 +1,5 @@
 """Fixtures that connect the client to an embedded node."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossipcache import Cache

@@ -1,7 +1,5 @@
 """Tests for the limits that `AsyncCache` puts on concurrent calls."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import resource

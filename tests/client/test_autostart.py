@@ -1,7 +1,5 @@
 """Tests for starting a node in the background."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for `Cache` and `AsyncCache`, against an embedded node."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import gc

@@ -1,7 +1,5 @@
 """Tests that `Cache.get` notices and repairs the changes to a checkout."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Check that the library offers every option of the CLI's file commands."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from typing import get_overloads

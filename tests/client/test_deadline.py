@@ -1,7 +1,5 @@
 """The waits of a call that `tests/promises/test_library.py` does not reach."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Every interface agrees on which `sha256:` names are digests."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for open files that are read from the node's store."""
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Check that the library's documentation is complete, and that its examples run and type-check."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import re

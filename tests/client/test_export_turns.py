@@ -1,7 +1,5 @@
 """Tests for exports to the same path, such as those of the ranks of a job."""
 
-from __future__ import annotations
-
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Tests for the files of `Cache.open`, against an embedded node."""
 
-from __future__ import annotations
-
 import gc
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """Tests for the fsspec file system."""
 
-from __future__ import annotations
-
 import errno
 import gzip
 import io

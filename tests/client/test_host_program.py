@@ -1,7 +1,5 @@
 """Check that `Cache` works inside other programs, and leaves nothing running in them."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests for HTTP parsing and connection reuse, against the control server and scripted sockets."""
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

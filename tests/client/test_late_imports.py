@@ -1,7 +1,5 @@
 """A module that one thread is still importing must not break the calls of the others."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that no command changes the files that a user has imported with `--link`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests for an output that is replaced late, or in other ways than `test_disturbed_exports` has."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tests for what `keep_last` selects, and for the batches that delete it."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from unittest.mock import Mock, patch
 

@@ -1,7 +1,5 @@
 """Tests that no output is open to a class of users that cannot read its source."""
 
-from __future__ import annotations
-
 import os
 import stat
 import tarfile

@@ -1,7 +1,5 @@
 """Tests for `read_many`, and for what a hit costs."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """`export --hosts`, with real nodes on loopback."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

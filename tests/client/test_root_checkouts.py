@@ -1,7 +1,5 @@
 """Tests that root, whom no mode stops, cannot destroy a needed copy by writing to a checkout."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from random import Random

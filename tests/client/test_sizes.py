@@ -1,7 +1,5 @@
 """Tests that the size of a directory is that of its files, wherever users see it."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

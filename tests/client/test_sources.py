@@ -1,7 +1,5 @@
 """Tests for how the client passes an import source to the node, as a descriptor or a stream."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

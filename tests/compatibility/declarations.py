@@ -3,8 +3,6 @@
 A lower limit refuses what an older node sends. A higher one sends what an older node refuses.
 """
 
-from __future__ import annotations
-
 import importlib
 import inspect
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The values that every release has to derive alike, since no message or file states them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from pathlib import Path

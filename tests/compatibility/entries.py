@@ -3,8 +3,6 @@
 The gateway of another release finds these entries by name, and interprets their metadata.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

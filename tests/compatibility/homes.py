@@ -7,8 +7,6 @@ obsolete  a file on both, which `first` has deleted while `second` was stopped.
 offline   a file that `first` has imported meanwhile. The last two writes await their replay.
 """
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 

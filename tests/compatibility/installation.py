@@ -1,7 +1,5 @@
 """Run the commands of some version of gossipcache, as a user would."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Where the samples of each release are saved, and what to do when one no longer fits."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 RELEASES_DIRECTORY = Path(__file__).parent / "releases"

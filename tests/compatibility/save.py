@@ -3,8 +3,6 @@
 python -m tests.compatibility.save
 """
 
-from __future__ import annotations
-
 import json
 import tarfile
 import tempfile

@@ -1,7 +1,5 @@
 """Find every structure that nodes send or store, and make samples of it."""
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import pkgutil

@@ -1,7 +1,5 @@
 """Upgrade two real nodes in turn from the previous release, whose code comes from Git."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Read the saved samples of every struct and encoding, and derive the saved values again."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64decode
 from typing import Any

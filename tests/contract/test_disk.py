@@ -1,7 +1,5 @@
 """Contract tests for `filesystem.Disk`, run against the real and the simulated file system."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterator

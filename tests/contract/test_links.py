@@ -1,7 +1,5 @@
 """Contract tests for `RpcTransport`, run against the real and the in-memory implementation."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Contract tests for `Network`, run against real sockets and the simulated network."""
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import os

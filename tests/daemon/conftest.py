@@ -1,7 +1,5 @@
 """Fixtures for the browser tests of the web console."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Tests for the control API, using the real client over a Unix socket."""
 
-from __future__ import annotations
-
 import http.client
 import io
 import json

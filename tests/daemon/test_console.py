@@ -1,7 +1,5 @@
 """Tests for the web console's HTTP routes. For its page, see `test_console_*.py`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """The console's actions do what they say, and say what they did."""
 
-from __future__ import annotations
-
 import unicodedata
 
 import pytest

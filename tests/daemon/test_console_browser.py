@@ -1,7 +1,5 @@
 """Browser tests for the web console. `make console` runs them and updates `docs/images/`."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

@@ -1,7 +1,5 @@
 """The console works without a mouse."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

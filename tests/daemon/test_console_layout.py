@@ -1,7 +1,5 @@
 """Every view of the console fits the window. Screenshots go to `build/console/`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

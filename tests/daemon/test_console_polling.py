@@ -1,7 +1,5 @@
 """The console keeps itself up to date, or says that it is not."""
 
-from __future__ import annotations
-
 import json
 import time
 

@@ -1,7 +1,5 @@
 """Tests for running a node inside the calling process."""
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tests for log formatting, rate limiting and rotation."""
 
-from __future__ import annotations
-
 import errno
 import json
 import logging

@@ -1,7 +1,5 @@
 """A request gives up its place in the queue only if it really waits for its client."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import h11

@@ -1,7 +1,5 @@
 """Tests for the unauthenticated Prometheus endpoint."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests for the roles and bounds that the request types declare."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the consistent hash ring."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 

@@ -1,7 +1,5 @@
 """Real node processes on loopback that tests can kill, freeze and restart."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Support for the tests that run in network namespaces, which are skipped where unavailable."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Generator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A user's Python program, running against a node."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Run a real Slurm on emulated machines. Its daemons and their state end with the namespaces."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """Tests that a write that fails leaves nothing in the node's memory."""
 
-from __future__ import annotations
-
 import re
 import time
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """End-to-end tests for machines with several networks, host names, NAT and firewalls."""
 
-from __future__ import annotations
-
 import json
 import string
 import time

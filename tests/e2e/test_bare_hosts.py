@@ -1,7 +1,5 @@
 """End-to-end tests for hosts that have sshd but no gossipcache, as an ordinary user."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

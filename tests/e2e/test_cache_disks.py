@@ -1,7 +1,5 @@
 """Follow the advice for moving, losing and removing a cache, as an ordinary user on real sshd."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """End-to-end tests that count the bytes which leave a machine with a slow link."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Three nodes replace one name while two others read it through every interface."""
 
-from __future__ import annotations
-
 import math
 import random
 import threading

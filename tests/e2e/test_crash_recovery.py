@@ -1,7 +1,5 @@
 """Tests that `stat` and `export` recover automatically when nodes are killed."""
 
-from __future__ import annotations
-
 import filecmp
 import os
 import signal

@@ -1,7 +1,5 @@
 """Compare the stand-in for `crontab` with the real command."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

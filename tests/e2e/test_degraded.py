@@ -1,7 +1,5 @@
 """End-to-end tests for a cluster of two that has lost one machine."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

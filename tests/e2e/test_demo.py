@@ -1,7 +1,5 @@
 """End-to-end test for `gossipcache demo`, which kills the importing node."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """End-to-end tests on full, hung and read-only file systems."""
 
-from __future__ import annotations
-
 import errno
 import filecmp
 import os

@@ -1,7 +1,5 @@
 """What each kind of export receives, reads and allocates, on two real nodes."""
 
-from __future__ import annotations
-
 import filecmp
 import math
 import os

@@ -1,7 +1,5 @@
 """An export over an existing output receives only what the output lacks. Two real nodes."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tests that import and export preserve modes, times and holes, as `cp` would."""
 
-from __future__ import annotations
-
 import os
 import stat
 import subprocess

@@ -1,7 +1,5 @@
 """Tests of a folder whose files are on several real nodes."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """End-to-end tests for `follow` and `pin`."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that a read in parts leaves a frozen holder, on real processes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """Tests that readers which need no data do not keep others from the nodes that have it."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

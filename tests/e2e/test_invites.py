@@ -1,7 +1,5 @@
 """Tests for what an invite grants, and for leaving a cluster, with real nodes on loopback."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """End-to-end tests for hosts that prompt, with real sshd and a pseudo-terminal."""
 
-from __future__ import annotations
-
 import os
 import pty
 import re

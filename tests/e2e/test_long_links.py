@@ -1,7 +1,5 @@
 """How many logins a stream gets from a real sshd. `bench/wan.py` measures what they gain."""
 
-from __future__ import annotations
-
 import filecmp
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests that a loss and a full cache are explained, on real processes."""
 
-from __future__ import annotations
-
 import random
 import re
 from pathlib import Path

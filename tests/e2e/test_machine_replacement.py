@@ -1,7 +1,5 @@
 """Replace the machines of a cluster without warning, with real nodes in network namespaces."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """End-to-end tests for clusters across machines, with firewalls and address changes."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

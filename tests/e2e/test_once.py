@@ -1,7 +1,5 @@
 """Tests for `once` and `get_or_create` on real nodes, including the examples of their guide."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

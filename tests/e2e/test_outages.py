@@ -1,7 +1,5 @@
 """Tests that an export outlasts the loss of its only holder, on each route."""
 
-from __future__ import annotations
-
 import time
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that operators can see degraded records, conflicts and epochs, on real processes."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

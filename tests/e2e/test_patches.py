@@ -1,7 +1,5 @@
 """Patches between versions on real processes, as the CLI, the library and the API report them."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

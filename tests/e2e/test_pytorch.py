@@ -4,8 +4,6 @@ Run them with `make weights`. Each test prints a transcript, and compares it wit
 Every test run collects this module, so it imports PyTorch only when one of its tests runs.
 """
 
-from __future__ import annotations
-
 import io
 import random
 import re

@@ -1,7 +1,5 @@
 """The source sends about one copy, however many machines read, and through whichever interface."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Callable, Iterator

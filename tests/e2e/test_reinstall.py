@@ -1,7 +1,5 @@
 """A machine loses its home, and joins again under its old name and address."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A laptop fetches from a host, or copies between hosts, as an ordinary user through real sshd."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

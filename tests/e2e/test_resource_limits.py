@@ -1,7 +1,5 @@
 """End-to-end tests of a process that has reached a limit on its descriptors or threads."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import resource

@@ -1,7 +1,5 @@
 """Tests that a restarted node keeps its address, name and known members."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

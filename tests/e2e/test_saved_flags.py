@@ -1,7 +1,5 @@
 """Tests that flags given when starting a node persist across later starts."""
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Real nodes on hosts that share one `$HOME`."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The job script of the guide, on a real Slurm, as an ordinary user."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import sys

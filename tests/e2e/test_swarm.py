@@ -1,7 +1,5 @@
 """Readers find each other again after their scheduler has been unresponsive."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

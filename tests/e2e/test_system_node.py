@@ -1,7 +1,5 @@
 """End-to-end tests for the system-wide node, started as its systemd unit would start it."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

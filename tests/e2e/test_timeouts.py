@@ -4,8 +4,6 @@ The stall logic itself is covered by `tests/transfer/download/test_core.py` and
 `tests/node/copies/test_availability.py`.
 """
 
-from __future__ import annotations
-
 import select
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """End-to-end tests for upgrades."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

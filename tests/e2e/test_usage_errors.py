@@ -1,7 +1,5 @@
 """Tests that common usage mistakes produce an error with the cause and a hint."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An enabled node under a real systemd."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A real virtualenv works on another node."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

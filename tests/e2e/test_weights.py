@@ -1,7 +1,5 @@
 """Tests with a trainer and workers that do not need PyTorch. `make weights` runs real ones."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from pathlib import Path
 

@@ -4,8 +4,6 @@ The machine has only a loopback interface, and `/run` is empty at each boot. `lo
 stand-in, because there is no logind.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

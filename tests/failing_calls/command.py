@@ -5,8 +5,6 @@ which prints the result of `Cache.get`. If standard input is a socket, the comma
 seccomp filter, and sends the listener there.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import stat

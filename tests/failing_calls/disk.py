@@ -1,7 +1,5 @@
 """A directory whose file system calls fail on request, for the processes that it supervises."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

@@ -1,7 +1,5 @@
 """Start commands and nodes, on a healthy disk or on a `FailingDisk`."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -3,8 +3,6 @@
 Commands run in an empty directory, beside a node that has the entries of `trial.STOCK`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal

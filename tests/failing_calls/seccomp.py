@@ -4,8 +4,6 @@ The calls are the real ones, whichever library makes them, and threads and child
 filter. It needs Linux 5.5, but no privileges and no compiler.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import os

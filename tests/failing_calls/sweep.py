@@ -11,8 +11,6 @@ Threads may swap their calls from one run to the next, so a position need not al
 call. The rules hold for every order.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The system calls that reach a file system, with the numbers of the kernel's `unistd.h`."""
 
-from __future__ import annotations
-
 import platform
 from enum import Enum, auto
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Tests that a `FailingDisk` fails the calls that it should, and no others."""
 
-from __future__ import annotations
-
 import json
 import socket
 import subprocess

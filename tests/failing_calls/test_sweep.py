@@ -1,7 +1,5 @@
 """Every row of the sweep, with every fault on each of its disks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

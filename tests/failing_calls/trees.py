@@ -1,7 +1,5 @@
 """The files that the rows start from."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """One run of a row: its directories, its nodes, and what the user has at each moment."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """A test cluster that issues real certificates."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from gossipcache.auth.credentials import Credentials

@@ -1,7 +1,5 @@
 """In-memory piece channels that encode and decode every message."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The first message of a `send`, for tests that play the sender."""
 
-from __future__ import annotations
-
 from gossipcache.model.path_filter import ALL_PATHS
 from gossipcache.ssh.messages.send import Compare, CompareOptions
 

@@ -1,7 +1,5 @@
 """A stand-in for a forked worker process, such as one started by `multiprocessing`."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 The user has asked for `ckpt`. Run this as a script, with the name of an attack.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import zlib

@@ -1,7 +1,5 @@
 """Hosts that are directories of this machine. `tests/e2e` repeats the main cases with sshd."""
 
-from __future__ import annotations
-
 import math
 import os
 import time

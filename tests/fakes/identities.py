@@ -1,7 +1,5 @@
 """Deterministic node identities, indexed by number."""
 
-from __future__ import annotations
-
 import hashlib
 from functools import cache
 

@@ -10,8 +10,6 @@ connections break and new ones are refused. `silence(node)` simulates a hang, in
 out. Both apply in either direction until `revive(node)`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Nodes that publish names inside directories, as the two sides of a split can."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

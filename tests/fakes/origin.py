@@ -1,7 +1,5 @@
 """Fake origins on loopback, which count what they send and can misbehave."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -1,7 +1,5 @@
 """Make one kind of system call fail for one path, as a disk does during an outage."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterator

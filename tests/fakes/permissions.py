@@ -1,7 +1,5 @@
 """Make file permissions apply to a test, even if it runs as root."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Leave an output as a power failure may, for commands that use the real disk."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from gossipcache.files.stat_cache import CachedFile

@@ -4,8 +4,6 @@ It writes the leaf digests of those that are not its own to the file `loot`, and
 for the pieces. Run this as a script, with the arguments of `gossipcache`.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Make the system calls of `gossipcache.system.disk` fail, one line of that module at a time."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import sys

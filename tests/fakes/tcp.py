@@ -1,7 +1,5 @@
 """Real TCP connections on loopback."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

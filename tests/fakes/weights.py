@@ -1,7 +1,5 @@
 """Generate numbers that compress like the weights of a model."""
 
-from __future__ import annotations
-
 import numpy as np
 
 

@@ -1,7 +1,5 @@
 """Command-line interface of the fault checker."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import signal

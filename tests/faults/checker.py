@@ -4,8 +4,6 @@ This module checks what holds for every name. `shared_names.py` and `single_writ
 order of the writes.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections import defaultdict
 from collections.abc import Iterator

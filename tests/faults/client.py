@@ -1,7 +1,5 @@
 """Run one operation through the library or the command line, and record what happened."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import tempfile

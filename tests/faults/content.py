@@ -4,8 +4,6 @@ A label is a unique word and a size, such as `v17:200000`. Contents whose word s
 `SIMILAR_PREFIX` differ in only a few bytes, so nodes send patches between them.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import re

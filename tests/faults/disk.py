@@ -1,7 +1,5 @@
 """A file system of its own for one node, which can be filled or frozen. It needs root."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """The record of one run. All times are seconds since the run started."""
 
-from __future__ import annotations
-
 import math
 import re
 import time

@@ -1,7 +1,5 @@
 """Fault injectors and the fault schedule."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager

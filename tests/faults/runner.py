@@ -1,7 +1,5 @@
 """Run the workload against a cluster while injecting faults, and record the history."""
 
-from __future__ import annotations
-
 import shutil
 import time
 import traceback

@@ -9,8 +9,6 @@ so we use two bounds: what the author *may* have known excuses a write that is g
 author *must* have known rules out a conflict.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterator

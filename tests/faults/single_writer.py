@@ -8,8 +8,6 @@ Only two things make an outcome uncertain. A write that failed may have taken ef
 node knowing. A node that has lost its disk no longer knows what it wrote.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass

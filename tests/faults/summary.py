@@ -1,7 +1,5 @@
 """Format the summary that is printed at the end of a run."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from textwrap import indent, shorten

@@ -1,7 +1,5 @@
 """Tests for the history checker, using hand-written valid and invalid histories."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, get_args
 

@@ -12,8 +12,6 @@ followed by any of these words:
 separates the nodes until `heal`.
 """
 
-from __future__ import annotations
-
 from typing import cast
 
 import pytest

@@ -1,7 +1,5 @@
 """A short fault-injection run, and tests for the fault schedule."""
 
-from __future__ import annotations
-
 from itertools import islice
 from pathlib import Path
 

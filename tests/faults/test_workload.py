@@ -1,7 +1,5 @@
 """Tests for the wait between two faults that erase a disk."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

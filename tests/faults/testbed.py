@@ -1,7 +1,5 @@
 """The cluster under test, on loopback or with each node in its own network namespace."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -4,8 +4,6 @@ A later write hides what a replay did to a name. So each fault has a *round* of 
 created before it and written during it, and then left alone.
 """
 
-from __future__ import annotations
-
 import random
 import threading
 import time

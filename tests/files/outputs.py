@@ -1,7 +1,5 @@
 """Helpers for the tests of `atomic_write` and its parts."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 from gossipcache.files.atomic_write import StagedOutput, check_not_directory

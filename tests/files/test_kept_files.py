@@ -1,7 +1,5 @@
 """Tests for which files that another program has written are kept by `send` and `export`."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable

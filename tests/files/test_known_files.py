@@ -1,7 +1,5 @@
 """Tests for what a command remembers about files."""
 
-from __future__ import annotations
-
 import time
 from pathlib import PurePath
 from unittest.mock import Mock, patch

@@ -1,7 +1,5 @@
 """Tests for exporting a directory over one that has other files."""
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for outputs on file systems that lack something. Each fake follows a real mount."""
 
-from __future__ import annotations
-
 import errno
 import os
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests for exporting directories, to disk and as tar archives."""
 
-from __future__ import annotations
-
 import dataclasses
 import io
 import os

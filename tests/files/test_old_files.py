@@ -1,7 +1,5 @@
 """Tests for the files that an update may remove to make room."""
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 from pathlib import Path

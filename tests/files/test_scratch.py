@@ -1,7 +1,5 @@
 """Tests that the temporary files of killed commands are removed, and no others."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for the rules by which a file counts as unchanged."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for keeping stat caches on disk."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

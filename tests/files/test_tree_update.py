@@ -1,7 +1,5 @@
 """Tests that an update of a directory is never left half done."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path, PurePath
 

@@ -1,7 +1,5 @@
 """Module-scoped fixtures that run nodes with gateways."""
 
-from __future__ import annotations
-
 import http.client
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass

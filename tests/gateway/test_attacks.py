@@ -1,7 +1,5 @@
 """Tests for attacks on the gateway by anonymous clients, web pages and token holders."""
 
-from __future__ import annotations
-
 import hmac
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests for gateway authentication and authorization."""
 
-from __future__ import annotations
-
 import http.client
 import socket
 from base64 import b64encode

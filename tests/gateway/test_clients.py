@@ -3,8 +3,6 @@
 Run them with `make clients`. Clients that are not installed are skipped.
 """
 
-from __future__ import annotations
-
 import gzip
 import json
 import os

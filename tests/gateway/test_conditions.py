@@ -1,7 +1,5 @@
 """Tests that no front end ignores the conditions of a read."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.gateway.conftest import GatewayClient

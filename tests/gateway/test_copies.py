@@ -1,7 +1,5 @@
 """Tests that uploads survive the loss of the node that received them."""
 
-from __future__ import annotations
-
 import os
 import time
 

@@ -1,7 +1,5 @@
 """Tests that a copy through a gateway is open to no more people than its source."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterator

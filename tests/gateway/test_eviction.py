@@ -1,7 +1,5 @@
 """Tests that gateway traffic does not fill the store, and evicts only what is disposable."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import time

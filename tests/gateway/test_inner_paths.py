@@ -1,7 +1,5 @@
 """Promise 7, one name is one file: every interface finds the same file for `NAME/inner/path`."""
 
-from __future__ import annotations
-
 import io
 import os
 import tarfile

@@ -1,7 +1,5 @@
 """Tests for listings whose pages and directories come from a stub."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Tests that a gateway without tokens serves only the users of its node."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests that the library, plain HTTP and S3 all see the same names."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from concurrent.futures import ThreadPoolExecutor

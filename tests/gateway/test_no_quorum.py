@@ -1,7 +1,5 @@
 """Tests for what a gateway does while machines are off. Its clients see no warnings."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossipcache.errors import QuorumLost

@@ -1,7 +1,5 @@
 """Tests for `ObjectStore` with a fake node."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import cast

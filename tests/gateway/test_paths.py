@@ -1,7 +1,5 @@
 """Tests for `PathResolver` with a fake store, whose names change between two calls."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock, Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for requests that overlap the import of a directory, in a simulated cluster."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that a range request downloads only the pieces that it covers."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 

@@ -1,7 +1,5 @@
 """Tests for serving the gateway over HTTPS."""
 
-from __future__ import annotations
-
 import datetime
 import http.client
 import os

@@ -1,7 +1,5 @@
 """Tests for the labels, prefixes, expiry and reloading of gateway tokens."""
 
-from __future__ import annotations
-
 import hmac
 import json
 import time

@@ -1,7 +1,5 @@
 """Tests that unauthenticated clients cannot lock out authenticated ones."""
 
-from __future__ import annotations
-
 import http.client
 import socket
 import time

@@ -1,7 +1,5 @@
 """Tests for the limit on unfinished uploads."""
 
-from __future__ import annotations
-
 import os
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Tests for the URL of a request, as every listener parses it."""
 
-from __future__ import annotations
-
 import h11
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests for plain HTTP and WebDAV under `/cache/`."""
 
-from __future__ import annotations
-
 import hashlib
 import http.client
 import os

@@ -1,7 +1,5 @@
 """Tests for the home directory's permissions, format version, locks and secrets."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -1,7 +1,5 @@
 """Tests for questions to the user's login shell."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the user's home is recognised by each of its paths."""
 
-from __future__ import annotations
-
 import os
 import pwd
 from pathlib import Path

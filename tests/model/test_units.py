@@ -1,7 +1,5 @@
 """Tests for parsing and formatting sizes, rates and times."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossipcache.errors import UsageError

@@ -1,7 +1,5 @@
 """Minimal nodes that run only a `ConnectionManager`, over loopback or in memory."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager

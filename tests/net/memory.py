@@ -1,7 +1,5 @@
 """An in-memory network, for tests that use a virtual clock."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import trio

@@ -1,7 +1,5 @@
 """Tests for the choice among the addresses of a node."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

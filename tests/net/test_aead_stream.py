@@ -1,7 +1,5 @@
 """Tests for the AES-GCM record layer."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests for piece channels."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests for piece channels that compress."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from compression import zstd
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Tests for datagram encryption and replay protection."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the WebSocket frame scanner."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Differential tests of the frame scanner against wsproto."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Check that a hostile peer can only disrupt its own connection."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace

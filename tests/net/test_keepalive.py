@@ -1,7 +1,5 @@
 """Tests for idle timeouts and the detection of dead connections."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

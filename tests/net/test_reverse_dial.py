@@ -1,7 +1,5 @@
 """Tests for reverse dials, which reach nodes whose firewall blocks inbound connections."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Tests for `RoundTripTable`, in virtual time."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

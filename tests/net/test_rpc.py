@@ -1,7 +1,5 @@
 """Tests for the limits and the call bookkeeping of an RPC connection."""
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 import cbor2

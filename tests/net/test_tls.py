@@ -1,7 +1,5 @@
 """Tests for the TLS layer. See test_pool.py for authentication and revocation."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import ssl

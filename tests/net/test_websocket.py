@@ -1,7 +1,5 @@
 """Tests for `WebSocketStream`."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 import trio.testing

@@ -1,7 +1,5 @@
 """Helpers for inspecting and changing the content of simulated nodes."""
 
-from __future__ import annotations
-
 from pathlib import PurePath
 
 import trio

@@ -1,7 +1,5 @@
 """Tests for the audit log."""
 
-from __future__ import annotations
-
 import logging
 from functools import partial
 

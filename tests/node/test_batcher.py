@@ -1,7 +1,5 @@
 """Tests for the batching of concurrent requests."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """Tests that a wrong wall clock on one node causes no data loss."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests for a cloned machine that runs with the same node key as the original."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Tests for the debug log of a download's decisions, and for the pages that quote it."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Iterator

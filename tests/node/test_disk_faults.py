@@ -1,7 +1,5 @@
 """Tests that a scheduler with a full, hung or failing disk is no worse than a dead one."""
 
-from __future__ import annotations
-
 import math
 from contextlib import closing
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Tests for nodes with a full, failing or read-only disk."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a copy is counted only after it has been synced to disk."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests that expired content is never served, and for cluster-wide listing."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any

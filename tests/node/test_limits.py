@@ -1,7 +1,5 @@
 """Tests for bandwidth and concurrency limits on a running node."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

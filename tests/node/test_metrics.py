@@ -1,7 +1,5 @@
 """Tests for the histograms and gauges that a node exports."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that count the work of cold reads, over all three nodes."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of a cluster of two machines, one of which is off. All times are virtual."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the promise that a partition never silently loses an acknowledged write."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any

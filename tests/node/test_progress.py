@@ -1,7 +1,5 @@
 """Tests for how often a command reports its progress."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from trio.testing import MockClock

@@ -1,7 +1,5 @@
 """A range read is charged for what it stores, and bypasses a store that has no room for it."""
 
-from __future__ import annotations
-
 import hashlib
 
 import pytest

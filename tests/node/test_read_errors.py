@@ -1,7 +1,5 @@
 """Tests that a node takes no failed read for an answer, and still repairs a bad sector."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

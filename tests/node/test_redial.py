@@ -1,7 +1,5 @@
 """Tests of who is dialed after a long absence. The scenario `partition-merge` has the splits."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for names that have equal content, and therefore share one blob."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

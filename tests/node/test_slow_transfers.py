@@ -1,7 +1,5 @@
 """Tests that a transfer which moves slowly, or waits for its turn, fails and blames nobody."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

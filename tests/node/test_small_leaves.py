@@ -1,7 +1,5 @@
 """Content below 32 MiB has smaller leaves. These tests run with the product's own leaf size."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

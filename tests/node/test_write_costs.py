@@ -1,7 +1,5 @@
 """Tests that count the work of a small write and of a deletion, over all three nodes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """What one cell of the table of disturbed exports has: a name, its versions and an output."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from contextlib import ExitStack

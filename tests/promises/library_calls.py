@@ -1,7 +1,5 @@
 """One call for each public method of `Cache`, for the table in `test_library.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path

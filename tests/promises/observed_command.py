@@ -8,8 +8,6 @@ knows `get NAME`, which prints the result of `Cache.get`. It uses these files in
 - `free-bytes`, if it exists, limits the free space that the command sees. A real mount needs root.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """What a reader meets: the content, what it has of an old version, and a holder that is lost."""
 
-from __future__ import annotations
-
 import enum
 import hashlib
 import sys

@@ -1,7 +1,5 @@
 """The ways to read, as the rows of `test_reads_end.py`. A new way needs one more `Reader`."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import subprocess

@@ -3,8 +3,6 @@
 `python -m tests.promises.routes LOG ARGUMENT...` is `gossipcache ARGUMENT...`, with a route log.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import sys

@@ -1,7 +1,5 @@
 """Run the cells of a table side by side, and report each as a subtest."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 

@@ -3,8 +3,6 @@
 The tables have a row for each way in, for each way out, and for each later write to a name.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import subprocess

@@ -14,8 +14,6 @@ An export that is killed during its final sync counts like any other. One that i
 its files are in place protects as much, but vouches for nothing, so `delete` may then refuse.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from contextlib import ExitStack
 from dataclasses import dataclass

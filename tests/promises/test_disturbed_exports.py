@@ -10,8 +10,6 @@ The table is `KINDS` times `DISTURBANCES`. Each cell has to meet these condition
 - The same command then brings the output up to date, and leaves nothing else behind.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

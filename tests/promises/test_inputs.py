@@ -3,8 +3,6 @@
 There is a table for each kind of input, with a row for each interface that accepts it.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import subprocess

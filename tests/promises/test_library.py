@@ -1,7 +1,5 @@
 """Promise 3 for the library: every call ends on time, and no async call waits for another."""
 
-from __future__ import annotations
-
 import inspect
 import math
 import os

@@ -5,8 +5,6 @@ is off, and a node that has missed all writes and has no quorum. A second table 
 that list something by its name, which must not take a mistyped one for empty.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

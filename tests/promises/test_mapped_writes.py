@@ -1,7 +1,5 @@
 """A write through mmap(2) may leave a file's timestamps alone. No command may miss it for that."""
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import os

@@ -3,8 +3,6 @@
 Each row is a listing, which has succeeded once. The columns are what the origin does next.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -4,8 +4,6 @@ Each row is a command that prints a private file or its name. The node's user ru
 it works. It must then fail for the others, unless they may use the node's shared socket.
 """
 
-from __future__ import annotations
-
 import hashlib
 import signal
 import subprocess

@@ -4,8 +4,6 @@ The table is the product of the readers, `Kind`, `Past` and two ways to lose the
 with the default timeouts, because a shorter one would hide any other that expires first.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -4,8 +4,6 @@ Each row is an interface, which prunes a prefix of its own. The columns are a ho
 died, one that is frozen, and a prefix that selects more than the checkpoints.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

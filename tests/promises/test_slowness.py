@@ -3,8 +3,6 @@
 Each condition has two sides: what must succeed however slowly, and what must still fail in time.
 """
 
-from __future__ import annotations
-
 import http.client
 import os
 import subprocess

@@ -4,8 +4,6 @@ Each row is a way to write the name `ROW/new` with two copies. `ROW/source` exis
 columns are clusters whose other machines are full, off or missing.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

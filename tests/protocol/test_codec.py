@@ -1,7 +1,5 @@
 """Tests for canonical CBOR encoding and strict decoding."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import cbor2

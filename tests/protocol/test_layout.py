@@ -1,7 +1,5 @@
 """Tests for the placement of a directory's files, and for its segments."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping
 from statistics import mean

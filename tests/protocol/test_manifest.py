@@ -1,7 +1,5 @@
 """Tests for the limits on manifests, which any member can sign."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for plain and batch signatures."""
 
-from __future__ import annotations
-
 from hashlib import blake2b
 
 import nacl.signing

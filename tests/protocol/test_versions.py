@@ -1,7 +1,5 @@
 """Tests for dots and contexts."""
 
-from __future__ import annotations
-
 from gossipcache.model.ids import NodeId
 from gossipcache.protocol.versions import (
     MAX_CONTEXT_ENTRIES,

@@ -1,7 +1,5 @@
 """Harnesses and fakes for the scheduler tests."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Tests for the sans-I/O `Announcer`."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Iterable

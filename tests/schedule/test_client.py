@@ -1,7 +1,5 @@
 """Tests for `SchedulerClient` against real schedulers on a fake network."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from trio.testing import MockClock

@@ -1,7 +1,5 @@
 """Tests for the detection of slow parents and lagging children."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests for the rate and failure statistics in `ParentScores`."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossipcache.model.ids import NodeId

@@ -1,7 +1,5 @@
 """Tests for the sans-I/O `Scheduler`: announcements, expiry, sessions and assignments."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

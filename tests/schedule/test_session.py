@@ -1,7 +1,5 @@
 """Tests for the sans-I/O `SessionState`."""
 
-from __future__ import annotations
-
 import math
 import random
 from typing import Literal

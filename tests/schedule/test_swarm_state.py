@@ -1,7 +1,5 @@
 """Tests for parent bans."""
 
-from __future__ import annotations
-
 from gossipcache.model.ids import NodeId
 from gossipcache.schedule.swarm_state import MAX_BANS_PER_CHILD
 from tests.schedule.fixtures import make_child_session

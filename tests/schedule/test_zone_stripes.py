@@ -1,7 +1,5 @@
 """Tests for the assignment of stripes to stripe fetchers."""
 
-from __future__ import annotations
-
 from gossipcache.protocol.messages.schedule import STRIPE_COUNT
 from gossipcache.schedule.swarm_state import STARVATION_TIMEOUT_S, ChildSession
 from gossipcache.schedule.zone_stripes import STRIPE_GRACE_PERIOD_S, ZoneStripes

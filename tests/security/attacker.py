@@ -1,7 +1,5 @@
 """Helpers for attacking a node through raw sockets or a control connection."""
 
-from __future__ import annotations
-
 import os
 import random
 import socket

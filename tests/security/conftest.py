@@ -1,7 +1,5 @@
 """Fixtures that provide a node to attack and check its health after each test."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A proxy that records the traffic sent to a node."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A harness for simulated clusters in which an admitted member is malicious."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests for cluster policy: revocations, settings, and replayed or forged updates."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

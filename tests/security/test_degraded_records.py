@@ -1,7 +1,5 @@
 """A peer gains no permission from a degraded record, or from a conflict copy."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

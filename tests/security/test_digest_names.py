@@ -1,7 +1,5 @@
 """A peer cannot capture a digest name by publishing the same content in another form."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

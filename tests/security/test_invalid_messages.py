@@ -1,7 +1,5 @@
 """Tests that real nodes drop and count invalid messages from a malicious member."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

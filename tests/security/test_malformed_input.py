@@ -1,7 +1,5 @@
 """Tests that garbage on any listening port cannot crash, bloat or block a node."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import ExitStack, suppress
 

@@ -1,7 +1,5 @@
 """Tests that a malicious member cannot harm others, on simulated time and network."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

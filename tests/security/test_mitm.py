@@ -1,7 +1,5 @@
 """Tests for man-in-the-middle attacks between two nodes."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossipcache.auth.credentials import Credentials

@@ -1,7 +1,5 @@
 """Tests that outsiders cannot join a cluster, read its traffic or replay it."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import sys

@@ -1,7 +1,5 @@
 """Tests that a renewal never shortens a TTL or reduces the number of copies."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

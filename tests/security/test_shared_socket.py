@@ -1,7 +1,5 @@
 """Tests for a container that mounts the shared socket and has the same uid as the node."""
 
-from __future__ import annotations
-
 import base64
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that a member who floods others with invalid signatures is rate limited."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """Certificates forged with a stolen signing key grant nothing once the key is replaced."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from cryptography import x509

@@ -1,7 +1,5 @@
 """Tests that an untrusted member can neither displace content nor hold it forever."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Tests for Sybil attacks, in which one peer controls many keys."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """No write exceeds its author's permissions, whether it is published, replayed or offered."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Tests for reading the user's files in place."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

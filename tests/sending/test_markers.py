@@ -1,7 +1,5 @@
 """Tests for finding out that a host's output is the source."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from gossipcache.sending.markers import MarkerSearch, plant_markers

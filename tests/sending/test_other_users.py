@@ -1,7 +1,5 @@
 """Tests for `send` to a host on which other users may write to the same directories."""
 
-from __future__ import annotations
-
 import os
 import struct
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that content never becomes our own state."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

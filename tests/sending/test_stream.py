@@ -1,7 +1,5 @@
 """Tests for the stream inside SSH, which a single host gets."""
 
-from __future__ import annotations
-
 import os
 import select
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that `send` never clears the home of the user who receives."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

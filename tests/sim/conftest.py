@@ -1,7 +1,5 @@
 """Leave the tests of the simulator's own tooling to `make soak`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

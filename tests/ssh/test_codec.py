@@ -1,7 +1,5 @@
 """Tests for the framing of messages."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from msgspec import msgpack

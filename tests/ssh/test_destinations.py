@@ -1,7 +1,5 @@
 """Tests for the names of hosts and directories."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

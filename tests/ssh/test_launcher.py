@@ -1,7 +1,5 @@
 """Tests for the logins that start before `send` is ready, and for what delays them."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

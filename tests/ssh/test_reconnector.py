@@ -1,7 +1,5 @@
 """Tests for outages. `tests/e2e/test_send_ssh.py` also unplugs real links."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Tests for how the scripts reach a host."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for one stream over several lanes."""
 
-from __future__ import annotations
-
 import os
 import select
 import subprocess

@@ -1,7 +1,5 @@
 """A bug can be located from what the command prints, in whichever process it happens."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import NoReturn
 

@@ -1,7 +1,5 @@
 """Tests for keeping the copies of a build that are in use."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

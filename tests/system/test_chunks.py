@@ -1,7 +1,5 @@
 """Tests for sparse writes."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for the compression of blocks, and for the decision whether to try it."""
 
-from __future__ import annotations
-
 import math
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests for restarting background tasks and logging their errors."""
 
-from __future__ import annotations
-
 import errno
 import signal
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Tests for the journal's durability, crash recovery and corruption detection."""
 
-from __future__ import annotations
-
 import random
 from pathlib import PurePath
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Tests that the network of a node without a cluster refuses the sockets of other users."""
 
-from __future__ import annotations
-
 import os
 import socket
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """Tests for token buckets, bandwidth limits and per-source signature budgets."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests of how the Trio loop of a command ends."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossipcache.system.signals import run_interruptibly

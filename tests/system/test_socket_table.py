@@ -1,7 +1,5 @@
 """Tests for finding the owner of a socket, with sock_diag and with the listings in /proc/net."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -1,7 +1,5 @@
 """Tests specific to real sockets. Behaviour shared with the simulator is in tests/contract."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import fcntl

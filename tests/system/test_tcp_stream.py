@@ -1,7 +1,5 @@
 """Tests specific to real TCP streams. Behaviour shared with the simulator is in tests/contract."""
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

@@ -1,7 +1,5 @@
 """Tests of what happens when no thread or process can start, as at `ulimit -u`."""
 
-from __future__ import annotations
-
 import errno
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests that `may_user_connect` agrees with the kernel."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import struct

@@ -1,7 +1,5 @@
 """Minimal nodes (store, piece server and downloader) connected by fake channels."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager, nullcontext
 from pathlib import PurePath

@@ -1,7 +1,5 @@
 """A discrete-event simulation of a download core and its parents."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Tests for tracking the pieces of running downloads."""
 
-from __future__ import annotations
-
 from gossipcache.model.ids import BlobId
 from gossipcache.protocol.bitmap import PieceSet
 from gossipcache.transfer.live_pieces import LivePieces

@@ -1,7 +1,5 @@
 """Tests for fair allocation of upload slots among children."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 

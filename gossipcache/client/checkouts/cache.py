@@ -13,8 +13,6 @@ TASK_ID/DIGEST-SIZE/.members   for a folder, the task id and the digest of each 
 system-wide node runs as a different user.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

@@ -12,8 +12,6 @@ replaces an entry of another type only with `delete`, which removes what program
 Paths are relative to the directory that contains the checkout. The caller holds its lock.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import time

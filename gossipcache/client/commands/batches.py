@@ -1,7 +1,5 @@
 """Import and export many files, packing the small ones into batch requests."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """Find the entries of a folder."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec import Struct, msgpack

@@ -1,7 +1,5 @@
 """The caller's part of `status` and `gc`."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Find what a user means by a name that is spelled like a folder; see docs/reference/names.md."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

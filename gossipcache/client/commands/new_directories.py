@@ -1,7 +1,5 @@
 """Create the directories of an output that has no listing, such as that of a folder."""
 
-from __future__ import annotations
-
 import os
 from pathlib import PurePath
 

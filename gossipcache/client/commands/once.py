@@ -1,7 +1,5 @@
 """The caller's part of `once` and `Cache.get_or_create`: create a name if nobody else does."""
 
-from __future__ import annotations
-
 import math
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Delete the tasks whose names start with a prefix, optionally sparing the newest ones."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gossipcache.client.checkouts.cache import CheckoutCache

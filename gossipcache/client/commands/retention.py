@@ -5,8 +5,6 @@ item may displace an older one only if it can take its place. So the items must 
 and one counts only if all of it can be read now.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass

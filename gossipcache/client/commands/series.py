@@ -4,8 +4,6 @@ The *shape* of a name is what remains without those, so `step-9` and `step-10` h
 `latest` has another. Nothing here does any I/O.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 

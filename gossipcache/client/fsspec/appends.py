@@ -1,7 +1,5 @@
 """Append to a file by replacing it, on the condition that nobody else has meanwhile."""
 
-from __future__ import annotations
-
 import errno
 import os
 import time

@@ -1,7 +1,5 @@
 """Read many files, or ranges of them, for fsspec's `cat` and `cat_ranges`."""
 
-from __future__ import annotations
-
 import operator
 from collections import defaultdict
 from collections.abc import Sequence

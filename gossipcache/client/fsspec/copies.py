@@ -1,7 +1,5 @@
 """Plan which file goes where in fsspec's `get`, `copy` and `mv`. Nothing is changed here."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections import Counter

@@ -1,7 +1,5 @@
 """Plan which entries fsspec's `rm` deletes. Nothing is changed here."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable, Sequence

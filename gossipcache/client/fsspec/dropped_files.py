@@ -6,8 +6,6 @@ tell the two apart, because a traceback keeps the file alive until the exception
 `sys.monitoring` for the exceptions that leave a function.
 """
 
-from __future__ import annotations
-
 import atexit
 import gc
 import io

@@ -1,7 +1,5 @@
 """The built-in errors that the callers of fsspec expect."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

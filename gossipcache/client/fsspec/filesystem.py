@@ -4,8 +4,6 @@ It is registered through an entry point in `pyproject.toml`. The node decides wh
 `gossipcache://dataset/part-1` is a task, or the file `part-1` in the directory task `dataset`.
 """
 
-from __future__ import annotations
-
 import errno
 import io
 import os

@@ -1,7 +1,5 @@
 """Create and remove empty folders. As for S3's clients, the empty entry `NAME/` marks one."""
 
-from __future__ import annotations
-
 import errno
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Match fsspec's glob patterns against names, which may have a tag or doubled slashes."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -4,8 +4,6 @@ Names are more liberal than paths. `out` can be a file and a folder at once, and
 child `/b` of `out`.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Iterator
 from contextlib import suppress

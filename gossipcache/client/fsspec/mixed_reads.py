@@ -1,7 +1,5 @@
 """Notice that one read, which takes several requests, would mix two versions of an entry."""
 
-from __future__ import annotations
-
 import io
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The paths of the fsspec file system, which carry a tag as in `NAME?tag=TAG/MEMBER`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any

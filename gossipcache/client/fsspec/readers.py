@@ -4,8 +4,6 @@ They have the interface of fsspec's `AbstractBufferedFile`, but do not derive fr
 written in Python, and fetch blocks of a fixed size from whichever version is current.
 """
 
-from __future__ import annotations
-
 import io
 from functools import partial
 from typing import TYPE_CHECKING, Any, SupportsIndex

@@ -4,8 +4,6 @@ DuckDB reads at an offset with those two calls, from several threads and without
 read waits for the node, the seeks of two other threads would overwrite each other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from threading import RLock, get_ident

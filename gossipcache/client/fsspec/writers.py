@@ -1,7 +1,5 @@
 """The files that fsspec writes to."""
 
-from __future__ import annotations
-
 import errno
 import gc
 import io

@@ -3,8 +3,6 @@
 systemd also supervises the node; see `user_service`. cron starts it once.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """The environment variables that a background node inherits from the program that starts it."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Mapping

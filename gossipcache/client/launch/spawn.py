@@ -4,8 +4,6 @@ The child inherits as little as possible. We choose its environment, working dir
 descriptors, and it resets the rest in `daemon.detach`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import select

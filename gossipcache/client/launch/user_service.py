@@ -8,8 +8,6 @@ files in the user's runtime directory, which a reboot empties:
   report. Without it, the node starts as it does at boot.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math

@@ -1,7 +1,5 @@
 """Validate the library's arguments and convert them to requests and byte streams."""
 
-from __future__ import annotations
-
 import io
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -11,8 +11,6 @@ threads. There are two kinds of slots:
 `get_or_create` also holds a slot of the first kind while it imports and while it checks out.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import resource

@@ -1,7 +1,5 @@
 """Read many files, or ranges of them, in one request."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial
 

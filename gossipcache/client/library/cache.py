@@ -1,7 +1,5 @@
 """The synchronous library API."""
 
-from __future__ import annotations
-
 import io
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The file objects behind `Cache.open`."""
 
-from __future__ import annotations
-
 import codecs
 import gc
 import io

@@ -5,8 +5,6 @@ space of a deleted or evicted entry, where the node could neither count nor free
 also gives nobody access that the store's permissions do not.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from contextlib import closing
 from itertools import accumulate

@@ -4,8 +4,6 @@ A call has exclusive use of one pooled connection. Closing that connection, as C
 the work in the node. Error responses are raised as the matching class in `gossipcache.errors`.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ The caller's code runs inside a call as a callback, or at any point as a signal 
 exceptions must reach the caller as they are.
 """
 
-from __future__ import annotations
-
 from gossipcache.errors import GossipcacheError, from_os_error
 from gossipcache.model.results import Progress, ProgressCallback
 

@@ -1,7 +1,5 @@
 """The time limit of a call, which all of its waits share."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ We use neither h11 nor `http.client`, because importing them would slow down eve
 docs/explanation/decisions.md.
 """
 
-from __future__ import annotations
-
 import errno
 import io
 import math

@@ -1,7 +1,5 @@
 """Decode the responses of the control API: results, errors, progress and content."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress

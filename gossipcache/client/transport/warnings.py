@@ -1,7 +1,5 @@
 """Deliver the warnings of a node to whoever has made the request."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import ContextVar
 

@@ -1,7 +1,5 @@
 """The handlers that inspect and administer the node and its cluster."""
 
-from __future__ import annotations
-
 import os
 from pathlib import PurePath
 

@@ -1,7 +1,5 @@
 """What a handler receives besides its request."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The handlers that provide the content for a client's output."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager

@@ -1,7 +1,5 @@
 """The handlers that take content from the client."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack, aclosing
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Respond in NDJSON: `progress` lines, then one `result` or `error` line."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from gossipcache.daemon.handlers.call import ApiCall

@@ -4,8 +4,6 @@ Content is sent as a plain body, which can report a late error only by aborting 
 in frames (see `_send_framed_content`).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from contextlib import aclosing

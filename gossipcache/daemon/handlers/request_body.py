@@ -1,7 +1,5 @@
 """Read what comes with a request: JSON, a batch, or a file descriptor."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The handler of each request type."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

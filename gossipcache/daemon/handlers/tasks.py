@@ -1,7 +1,5 @@
 """The handlers that describe, claim and place tasks, and send the client no content."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

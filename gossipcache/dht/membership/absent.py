@@ -8,8 +8,6 @@ The addresses are kept apart from the member list, because commands count the li
 wait for them.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable, Iterator
 

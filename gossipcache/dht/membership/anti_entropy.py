@@ -5,8 +5,6 @@ a mismatch triggers a push/pull. Seeds and dead members are retried periodically
 without intervention. For the members that have stopped or been reaped, see `absent`.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import KW_ONLY, InitVar, dataclass

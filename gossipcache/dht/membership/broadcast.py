@@ -1,7 +1,5 @@
 """Queue membership updates and piggyback them on outgoing datagrams."""
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Callable

@@ -4,8 +4,6 @@ These are msgspec structs because a simulation creates millions of them, and fro
 ten times slower to construct.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from gossipcache.dht.membership.member import Member

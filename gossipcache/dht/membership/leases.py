@@ -5,8 +5,6 @@ round-robin order. When a lease expires, the scheduler probes the peer and accus
 fails, so peers and schedulers are declared dead by the same rules.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 from gossipcache.dht.membership.table import MemberTable

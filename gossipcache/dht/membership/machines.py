@@ -6,8 +6,6 @@ the same addresses on their container bridges. A node ranks those last, and pref
 a route to other members.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from gossipcache.dht.membership.member import Member

@@ -1,7 +1,5 @@
 """Cluster members, and the signing and verification of their records and accusations."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ This is the SWIM failure detector (Das et al., 2002) with memberlist's TCP fallb
 nacks and local health multiplier of Lifeguard (Dadgar et al., 2018, LHA-Probe).
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Synchronize full member lists over TCP (push/pull), which is also how a node joins."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress

@@ -4,8 +4,6 @@ The two sides first compare digests. On a mismatch, the initiator sends a summar
 in pages ordered by ID, and each side receives only the records and accusations it is missing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import islice
 

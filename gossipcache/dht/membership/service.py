@@ -1,7 +1,5 @@
 """Drive `SwimCore` on Trio, and expose the member list to the rest of the node."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress

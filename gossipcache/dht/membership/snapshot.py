@@ -4,8 +4,6 @@ Seeds alone are not enough: they may have been decommissioned, or may still be d
 failure.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from functools import partial

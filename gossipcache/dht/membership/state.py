@@ -5,8 +5,6 @@ accusation is accepted if a known scheduler signed it against the current incarn
 refutes claims about itself by publishing a record with a higher incarnation.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable, Iterable

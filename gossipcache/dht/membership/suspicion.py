@@ -1,7 +1,5 @@
 """Compute how long a suspected member has to refute the suspicion (Lifeguard, LHA-Suspicion)."""
 
-from __future__ import annotations
-
 import math
 
 from gossipcache.dht.membership.prober import INDIRECT_PROBE_COUNT

@@ -8,8 +8,6 @@ less.
 References: SWIM (Das et al., 2002), Lifeguard (Dadgar et al., 2018) and HashiCorp's memberlist.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Hashable, Iterable
 from typing import Any, assert_never

@@ -1,7 +1,5 @@
 """The table of known members."""
 
-from __future__ import annotations
-
 import random
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterator

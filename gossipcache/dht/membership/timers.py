@@ -1,7 +1,5 @@
 """Keyed timers for a sans-IO state machine."""
 
-from __future__ import annotations
-
 import heapq
 from math import inf
 from typing import Literal

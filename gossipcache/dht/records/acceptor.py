@@ -15,8 +15,6 @@ for this comparison alone. Until a transfer has checked them, it neither votes o
 them on, which could resurrect a purged record.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -8,8 +8,6 @@ A record is *degraded* while its quorum needs a scheduler that is declared dead.
 returns the newest version within reach, and writing it raises `QuorumLost`.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress

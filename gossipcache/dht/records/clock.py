@@ -1,7 +1,5 @@
 """Track the cluster time, so that expiry does not depend on the local wall clock."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

@@ -1,7 +1,5 @@
 """Track whether a scheduler has been running ever since it last met another one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

@@ -6,8 +6,6 @@ forgotten or have lost their journal. Where two epochs meet, the higher one prev
 An epoch is one integer: the number of key recoveries, a counter, and an ID that makes it unique.
 """
 
-from __future__ import annotations
-
 import random
 
 _COUNTER_BITS, _TIME_BITS, _RANDOM_BITS = 12, 32, 12

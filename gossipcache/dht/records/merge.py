@@ -4,8 +4,6 @@
 versions that are within reach while it has none. Neither reads or writes anything.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Protocol

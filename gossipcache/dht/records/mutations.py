@@ -3,8 +3,6 @@
 The coordinating scheduler validates every write in `RecordMutation.apply`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from operator import attrgetter

@@ -4,8 +4,6 @@ The acceptor is keyed by task ID, which is a hash of the name. The table exists 
 follows the records in the background, and a listing first lets it catch up.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 from math import inf

@@ -6,8 +6,6 @@ store. An offer lasts for the whole outage, so the holder repeats it only to a s
 it, and replays it afterwards.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass

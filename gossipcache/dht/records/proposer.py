@@ -4,8 +4,6 @@ All I/O goes through `PaxosTransport`, so the model checker in `tests/dht/record
 code as a real node. Operations are batched, and many records take as many round trips as one.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass

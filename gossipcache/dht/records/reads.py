@@ -1,7 +1,5 @@
 """The three outcomes of reading a task record."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

@@ -9,8 +9,6 @@ offline, the ring stays as it is, and the records that need those members are *d
 they are all gone for good do the survivors start a new epoch from the records that they have.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 

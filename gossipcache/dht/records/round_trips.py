@@ -8,8 +8,6 @@ which includes a coordinator's wait for the other replicas. Charging that wait t
 would delay the failover from it long after the load has passed.
 """
 
-from __future__ import annotations
-
 import trio
 
 MAX_ROUND_TRIP_S = 15.0

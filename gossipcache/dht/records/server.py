@@ -1,7 +1,5 @@
 """Serve record requests on a scheduler, as both coordinator and replica."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import (
     AsyncIterator,

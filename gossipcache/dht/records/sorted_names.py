@@ -1,7 +1,5 @@
 """A sorted set of task names that takes millions of additions in near-linear time."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterator
 

@@ -4,8 +4,6 @@ The coordinating scheduler validates every write, so a record is decoded without
 signatures again.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import lru_cache
 

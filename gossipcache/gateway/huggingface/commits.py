@@ -1,7 +1,5 @@
 """The Hub's data model: repositories, commits and files."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Build the JSON responses of the Hub API from a commit."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

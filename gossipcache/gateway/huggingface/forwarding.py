@@ -4,8 +4,6 @@ A list is passed on page by page, because a directory may have any number of fil
 identifies an account or grants access is requested with the caller's token, never the node's.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from urllib.parse import parse_qsl, quote, urlencode
 

@@ -13,8 +13,6 @@ The mirror does not list a huge commit, nor a gated one for a caller without acc
 up each file by itself, and repeats the upstream's own pages.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Awaitable, Callable

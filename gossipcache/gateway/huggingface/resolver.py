@@ -1,7 +1,5 @@
 """Resolve a revision to an imported directory, or else to a commit of the upstream Hub."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple

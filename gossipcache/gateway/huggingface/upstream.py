@@ -1,7 +1,5 @@
 """A client for the upstream Hugging Face Hub, or any server with the same API."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import AsyncGenerator

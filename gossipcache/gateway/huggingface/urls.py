@@ -1,7 +1,5 @@
 """Parse and build the URLs of the Hub API."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

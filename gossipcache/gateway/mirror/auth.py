@@ -5,8 +5,6 @@ Origins disagree on the status for an expired credential: Amazon ECR and S3 answ
 has changed anything.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING

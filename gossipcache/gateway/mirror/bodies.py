@@ -1,7 +1,5 @@
 """Read the body of an origin's response, without waiting for ever if it trickles."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Describe a file at an origin, and verify it against the origin's checksum."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass
 from functools import cached_property

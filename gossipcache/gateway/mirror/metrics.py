@@ -1,7 +1,5 @@
 """Count a mirror's hits, and its bytes by source."""
 
-from __future__ import annotations
-
 from typing import Literal, get_args
 
 from gossipcache.system.metrics import Metrics

@@ -5,8 +5,6 @@ Only trusted members may write them, and the gateways of all members read them. 
 member keeps what it fetches itself as a private copy, of which no other node learns.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import AsyncIterator
 

@@ -3,8 +3,6 @@
 Credentials are sent to the origin only, and redirects cannot lead into a private network.
 """
 
-from __future__ import annotations
-
 import re
 import ssl
 from abc import ABC, abstractmethod

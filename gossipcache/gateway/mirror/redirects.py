@@ -1,7 +1,5 @@
 """Decide which servers an origin may send us to."""
 
-from __future__ import annotations
-
 import socket
 from ipaddress import IPv4Address, IPv6Address, IPv6Network, ip_address
 from typing import TYPE_CHECKING

@@ -6,8 +6,6 @@ and its last chunk is withheld unless the checksum matches. A range that the spo
 time is requested from the origin, and so is a small one that is not worth a fetch.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager, suppress

@@ -4,8 +4,6 @@ See "Token Authentication Specification" and "Oauth2 Token Authentication" of th
 project.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 See containers-auth.json(5), which extends Docker's `config.json` with a login for each namespace.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64encode
 

@@ -1,7 +1,5 @@
 """A pull-through cache for another registry."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 import re

@@ -1,7 +1,5 @@
 """Decode, verify and store the bodies of S3 requests."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import AsyncGenerator, AsyncIterator

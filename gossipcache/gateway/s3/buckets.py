@@ -4,8 +4,6 @@ A bucket exists while it has a marker or an object, because other interfaces sto
 creating buckets. For the same reason, a client may write to a bucket that was never created.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from contextlib import suppress

@@ -3,8 +3,6 @@
 See "Checking object integrity" in the Amazon S3 user guide.
 """
 
-from __future__ import annotations
-
 import hashlib
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Mapping, Sequence

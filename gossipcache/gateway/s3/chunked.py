@@ -4,8 +4,6 @@ Each chunk starts with a line `SIZE;chunk-signature=SIGNATURE`. The last chunk h
 followed by trailers. See "Transferring Payload in Multiple Chunks" in the S3 API reference.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 

@@ -1,7 +1,5 @@
 """Build and parse the XML documents of the S3 API."""
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from xml.parsers import expat

@@ -5,8 +5,6 @@ Nothing in a request states its style, and a proxy may give the gateway any name
 both styles, and recognize this one by its signs.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable
 from itertools import accumulate

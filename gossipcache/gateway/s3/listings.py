@@ -1,7 +1,5 @@
 """Paginate and format the listings of buckets, objects, uploads and parts."""
 
-from __future__ import annotations
-
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing

@@ -4,8 +4,6 @@ All of it is stored in the manifest, so it follows the content through `cp`, `mv
 Any member can publish a manifest, so nothing in it is assumed to be well-formed.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate, groupby

@@ -1,7 +1,5 @@
 """A read-only, read-through cache for a bucket on another S3 server."""
 
-from __future__ import annotations
-
 import re
 from base64 import b64decode
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ An upload and each of its parts are internal tasks, so its requests can go to di
 an abandoned upload expires. The upload's task is empty and holds its `UploadOptions`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import AsyncGenerator, Mapping, Sequence

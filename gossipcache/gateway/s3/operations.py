@@ -5,8 +5,6 @@ a PUT with `x-amz-write-offset-bytes` means "append". We accept only what we imp
 safely ignore, and refuse the rest.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Read objects, their parts and their attributes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """An S3 request whose operation, bucket and key have been identified."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass

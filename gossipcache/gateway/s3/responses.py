@@ -1,7 +1,5 @@
 """Send the XML documents and errors of the S3 API."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 

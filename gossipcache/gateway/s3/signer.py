@@ -1,7 +1,5 @@
 """Sign the requests for a mirrored bucket with botocore, which also finds the credentials."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Mapping

@@ -3,8 +3,6 @@
 See "Authenticating Requests (AWS Signature Version 4)" in the API reference of Amazon S3.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import re

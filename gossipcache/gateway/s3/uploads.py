@@ -1,7 +1,5 @@
 """Handle the requests of a multipart upload, whose state is in `multipart`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import aclosing, suppress

@@ -1,7 +1,5 @@
 """Put, copy and delete objects."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Administrative commands that run on a trusted member: settings, invites and revocation."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Turn the schedulers' reports of missing copies into warnings for the user."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Issue certificates to joining nodes in exchange for an invite token."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """The `cluster forget` command: declare that offline machines are gone for good."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
 from itertools import filterfalse

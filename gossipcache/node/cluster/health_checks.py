@@ -1,7 +1,5 @@
 """Measure clock skew against other members, and check the network paths to and from them."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass
 

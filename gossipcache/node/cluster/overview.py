@@ -3,8 +3,6 @@
 Members are polled only while somebody requests an overview, so an idle cluster sends nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from math import inf

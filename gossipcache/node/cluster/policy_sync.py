@@ -4,8 +4,6 @@ A node that accepts an update forwards it to a few random members. Every push/pu
 policy's digest, which catches any member that the gossip missed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass

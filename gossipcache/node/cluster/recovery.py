@@ -9,8 +9,6 @@
 No step needs a scheduler, and each has a timeout, so the old key's holder cannot block any.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

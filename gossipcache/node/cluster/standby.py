@@ -8,8 +8,6 @@ A machine that ran two schedulers would take the quorum of some records with it.
 shares a machine with another scheduler only if the cluster has too few machines to avoid that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from math import inf

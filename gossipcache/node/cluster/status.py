@@ -1,7 +1,5 @@
 """Report this node's state, and its view of the members and the ring."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The most recent export failure of each task, which `diagnose` reports."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

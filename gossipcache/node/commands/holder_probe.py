@@ -1,7 +1,5 @@
 """Probe holders, and end a read early if none responds. An export would wait for one to return."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 

@@ -11,8 +11,6 @@ the next what it cannot do:
 A directory is resolved once for the whole request, so all of its files come from one version.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import (

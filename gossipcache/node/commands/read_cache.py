@@ -1,7 +1,5 @@
 """The state that a node's readers share: Merkle trees, verified leaves and a memory budget."""
 
-from __future__ import annotations
-
 from cachetools import LRUCache
 
 from gossipcache.model.ids import BlobId

@@ -1,7 +1,5 @@
 """List the files of a directory, as readers see them through its symlinks."""
 
-from __future__ import annotations
-
 from operator import attrgetter
 
 from gossipcache.errors import Conflict

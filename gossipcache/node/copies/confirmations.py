@@ -11,8 +11,6 @@ checks every interleaving of these steps.
 Marks need no quorum and no timeouts, unlike grants from the schedulers.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress

@@ -3,8 +3,6 @@
 File modes do not stop root, so a write to its hard link would destroy the copy.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from gossipcache.errors import NodeUnreachable

@@ -1,7 +1,5 @@
 """Look up the holders of many tasks at once, for the transfers that have to choose among them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from gossipcache.model.ids import NodeId, TaskId

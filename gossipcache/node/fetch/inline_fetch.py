@@ -3,8 +3,6 @@
 A blob that is too large for one response is only offered; see `inline_parts`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import aclosing

@@ -9,8 +9,6 @@ A slow link is no reason for a download, whose many connections would starve eac
 One long message would stall all others on a slow link, and raise the memory of each connection.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from contextlib import closing

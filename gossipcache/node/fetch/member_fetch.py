@@ -4,8 +4,6 @@ A download takes whole pieces, which can be hundreds of times the size of a file
 the Merkle tree. Here, each file is checked against its digest in the verified listing instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Fetch and store small content while its name is being resolved, which saves a round trip."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A gateway uses this to respond while an origin is still sending. Nothing in a sp
 verified, so read only those of trusted nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field

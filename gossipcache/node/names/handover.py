@@ -4,8 +4,6 @@ A file is published here like any other. We drop our copy only after the machine
 for it have confirmed theirs (`copies.confirmations`), so any machine may die at any point.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

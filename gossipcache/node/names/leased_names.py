@@ -1,7 +1,5 @@
 """Resolve names and paths from the catalog alone, while read leases vouch for it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -8,8 +8,6 @@ concurrent writes, or the two sides of a split, can still create such a pair. Th
 the directory is then refused, and `doctor` lists the pair.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from gossipcache.dht.records.client import RecordClient

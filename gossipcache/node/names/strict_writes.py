@@ -5,8 +5,6 @@ gateway have nobody to warn, so their requests are `strict`. The publisher and t
 module what that means, and no interface decides it for itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gossipcache.dht.records.client import RecordClient

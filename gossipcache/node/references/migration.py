@@ -1,7 +1,5 @@
 """Sign a node's own files again after it has joined a different cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

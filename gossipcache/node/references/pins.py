@@ -1,7 +1,5 @@
 """The names that are pinned on this node, and the references that stay because of them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from gossipcache.model.ids import TaskId, derive_task_id

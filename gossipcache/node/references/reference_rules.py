@@ -4,8 +4,6 @@
 Nothing here reads or writes anything: `Reconciler.apply` carries out the plans.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple

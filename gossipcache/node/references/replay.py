@@ -6,8 +6,6 @@ the record (`dht.records.merge`), or else handed to `conflicts`. This covers pro
 lost records and joining a cluster.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 import math

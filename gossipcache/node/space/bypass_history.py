@@ -1,7 +1,5 @@
 """Remember which blobs have had no room in the store, and what reading them has cost since."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import NamedTuple

@@ -10,8 +10,6 @@ Each pass uses all that is stored, and two reads of a file with a third after th
 pass. A set of files that is read in passes therefore never displaces itself, whatever the order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Tell what has filled the store, for the error that refuses new content."""
 
-from __future__ import annotations
-
 from gossipcache.node.references.pins import PinTable
 from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.quota import SpaceUse

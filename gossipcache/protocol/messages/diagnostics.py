@@ -24,8 +24,6 @@ Each scheduler lists only what it knows, and the requester merges the results. A
 informational: they affect only what is shown to the user.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

@@ -5,8 +5,6 @@ A joining node has no certificate yet, so it may send only `RootCertificateReque
 this group are exchanged between members.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

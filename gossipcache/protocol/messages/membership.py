@@ -5,8 +5,6 @@ field names are single letters to leave space for piggybacked gossip. Members si
 and accusers sign their accusations, so the nodes that forward them need not be trusted.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Literal, TypeVar
 
 from msgspec import Meta, field

@@ -6,8 +6,6 @@ that ring; one with an older ring adopts the sender's first. The next ring is al
 replicated on all schedulers of the current ring. Only schedulers may send these messages.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

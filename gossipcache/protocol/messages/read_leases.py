@@ -12,8 +12,6 @@ A lease covers a folder: one name, and all names that continue it with a slash, 
 lasts 1.5 s. A scheduler that does not know these messages grants nothing, and owes nothing.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

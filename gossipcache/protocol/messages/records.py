@@ -23,8 +23,6 @@ paginated. Each scheduler lists the records that it replicates, so every task ap
 and the requester merges the pages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Annotated, Literal, TypeVar
 

@@ -8,8 +8,6 @@ A node whose firewall blocks inbound connections is reached by asking it to conn
 node stays connected to three schedulers, which forward such requests.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 from msgspec import Meta

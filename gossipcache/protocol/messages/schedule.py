@@ -40,8 +40,6 @@ no response registers with the next replica, reporting all the pieces that it ha
 the owner, and returns to it, because children on different replicas cannot find each other.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import Meta

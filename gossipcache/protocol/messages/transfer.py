@@ -29,8 +29,6 @@ Small tasks are fetched in batches over the control connection instead:
                               <-       InlinePartResponse
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import Meta

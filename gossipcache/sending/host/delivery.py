@@ -1,7 +1,5 @@
 """The state that a host holds while it updates an output, and the way in which it lets go."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from dataclasses import dataclass
 

@@ -7,8 +7,6 @@ Without flock(2), we cannot tell whether a holder lives. We then take over every
 of another host of our own run.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import time

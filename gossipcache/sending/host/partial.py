@@ -11,8 +11,6 @@ links, and reuse only our own regular files with no other name. Their readers ve
 goes, including the store's index. The node rebuilds that, and then hashes each blob before use.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ The partial directory has each batch under its digest, and each large file under
 A rerun verifies whatever it takes from there, so none of it needs a sync.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from contextlib import closing, suppress

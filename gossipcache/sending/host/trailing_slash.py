@@ -1,7 +1,5 @@
 """Warn a user who expects `send SOURCE/ --to DIR` to fill DIR itself, as rsync does."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from contextlib import suppress

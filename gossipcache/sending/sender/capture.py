@@ -7,8 +7,6 @@ They may not outlast a login, let alone a transfer. There are three degrees, by 
 3. The smallest are copied to memory. They then outlive a rewrite too.
 """
 
-from __future__ import annotations
-
 import heapq
 import time
 from contextlib import suppress

@@ -4,8 +4,6 @@ The sender is its only scheduler, since its death ends the command anyway. Hosts
 members, so none can change what another receives.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import tempfile

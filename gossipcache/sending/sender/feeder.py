@@ -1,7 +1,5 @@
 """Give each host of one `send` the files that it lacks. This runs on the machine of the source."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import socket

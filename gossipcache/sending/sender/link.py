@@ -4,8 +4,6 @@ The `broadcast` logs in to the hosts, and a feeder reads the source. If the sour
 is its feeder, and `remote_source` carries these calls there.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from gossipcache.protocol.listing import Listing

@@ -1,7 +1,5 @@
 """Follow the messages of one login, and derive the host's status from them."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator
 from dataclasses import KW_ONLY, dataclass

@@ -1,7 +1,5 @@
 """Keep source files open while a host needs them, so that they outlive a rotation."""
 
-from __future__ import annotations
-
 import resource
 import threading
 from collections import Counter, defaultdict

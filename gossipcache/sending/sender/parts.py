@@ -7,8 +7,6 @@ has. A host that still lacks files at the end of the list adds a part with the n
 Packs thus follow demand. Fixed packs would send a whole directory for a few scattered edits.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Awaitable, Callable, Container, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Decide how each file that a host lacks gets there: in its stream, or through the swarm."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Connect the `broadcast` of one `send` to the feeder of its source, here or on a host."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Find out afterwards which hosts could not pass data to each other."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -14,8 +14,6 @@ A receiver obeys its sender in everything. The source may choose only the conten
 `login` keeps the answers from the source that name a receiver's files.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import zlib

@@ -1,7 +1,5 @@
 """Scan the paths that the user sends, as one tree in which each has its NAME at the top."""
 
-from __future__ import annotations
-
 import errno
 import os
 import time

@@ -4,8 +4,6 @@ Each file is read once, and leaves while it is being hashed. Large files travel 
 others in batches. If the host may have one of those, we `Probe` for it a little ahead of sending.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """Tell the user which paths of the source have not arrived whole, and why."""
 
-from __future__ import annotations
-
 import errno
 
 from gossipcache.errors import GossipcacheError, SourceChanged, SourceGrowing, from_os_error

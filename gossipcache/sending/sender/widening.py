@@ -1,7 +1,5 @@
 """Decide whether the stream of a distant host gets further connections, and keeps them."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import trio

@@ -5,8 +5,6 @@ It exchanges `Inspect` and `Membership` after `Hello`, then `Enroll` or `Upgrade
 gets `Reached` or `Isolated`. A host without a cluster first gets `Listen`, and answers `Dial`.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

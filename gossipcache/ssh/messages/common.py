@@ -4,8 +4,6 @@ A host starts with `Hello`, and may send `Warn` or `Failed` at any time. Both si
 because a dead link does not close a pipe.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta, Struct

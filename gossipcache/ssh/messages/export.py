@@ -1,7 +1,5 @@
 """The messages of `export --hosts`."""
 
-from __future__ import annotations
-
 from gossipcache.ssh.messages.common import Count, Done, Message
 
 

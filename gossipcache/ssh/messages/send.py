@@ -19,8 +19,6 @@ If the source is on a host, that host gets `Scan` and answers `Scanned`. It then
 part from `Prepare` on, for each login that `Feed` names, with every message inside `Relayed`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Annotated, Literal
 

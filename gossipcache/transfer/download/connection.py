@@ -1,7 +1,5 @@
 """The client side of the piece protocol: the channels from one download to one parent."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

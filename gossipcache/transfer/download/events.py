@@ -1,7 +1,5 @@
 """Inputs (events) and outputs (effects) of `DownloadCore`. Sets of pieces are integer bitmaps."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from msgspec import Struct

@@ -1,7 +1,5 @@
 """Run at most one download per blob, shared among the callers that read it under one name."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import (

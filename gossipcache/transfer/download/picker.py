@@ -7,8 +7,6 @@ Sets of pieces are integer bitmaps, with bit `i` for piece `i`. A pick takes mic
 thousand pieces, and under a millisecond for millions.
 """
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """Progress reports, stall reports and results of downloads."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal, Protocol

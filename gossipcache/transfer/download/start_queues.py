@@ -5,8 +5,6 @@ own, so that a slow one delays only the blobs that no other node has. Holders ar
 a burst, because no download has to wait otherwise.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Find the patches that lead from a stored blob to a new version, and open them."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

@@ -6,8 +6,6 @@ replaces it, it becomes *abandoned*. Nothing tells us so, which is why `LinkMete
 Files are identified by their inode, because several versions and names may each link the same one.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Mapping

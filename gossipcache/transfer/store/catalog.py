@@ -11,8 +11,6 @@ journal cannot be written, because removals are how a full disk recovers. If we 
 deferred write, the next start drops the rows whose content is gone.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence

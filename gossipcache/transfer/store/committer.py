@@ -5,8 +5,6 @@ readable while it is still being synced. Its state is "written", and `recovery` 
 crash.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """Give a download the space and the files that it writes its pieces to."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass

@@ -15,8 +15,6 @@ open descriptor until it has been copied; see `download_finish`. The user leaves
 place, by which we find it again after a restart.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import threading
 from array import array

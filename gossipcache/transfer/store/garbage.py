@@ -1,7 +1,5 @@
 """Delete the files that no row names any longer, once nobody reads them."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import dataclass, field
 

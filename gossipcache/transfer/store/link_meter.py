@@ -4,8 +4,6 @@ Users add and remove their hard links without telling us, so only stat(2) has th
 saved, because it could change while the node is stopped.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Prepare stored files for the hard links of `export --link`."""
 
-from __future__ import annotations
-
 import errno
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Find a store's tasks by the start of their names. The catalog is keyed by a hash of the name."""
 
-from __future__ import annotations
-
 import threading
 from bisect import bisect_left, insort
 from collections.abc import Iterable

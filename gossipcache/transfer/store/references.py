@@ -1,7 +1,5 @@
 """Add, change and remove references, in both the catalog and the sidecars."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 That is so for a pack, a file that a user has linked or may move, and a file whose sync has failed.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress

@@ -4,8 +4,6 @@ As in Git, content is immutable and addressed by its hash (`Blob`), and a name o
 (`Reference`). Rows are immutable snapshots. Sizes are in bytes and times are Unix timestamps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import Literal

@@ -4,8 +4,6 @@ Together they keep the catalog from claiming anything that a crash could undo: c
 before its row says so, and a row is removed before its content.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from pathlib import PurePath

@@ -4,8 +4,6 @@ The totals cover the *plain* blobs: those that are durable, and have neither lin
 the others, only stat(2) knows about holes and shared files; see `UsageMeter`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import lru_cache
 from typing import Final, get_args

@@ -19,8 +19,6 @@ If a single machine writes the name, the bounds are equal, and its last acknowle
 Commands must not overlap, no disk may lose data, and every writer may replace the others.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field

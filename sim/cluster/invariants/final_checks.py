@@ -3,8 +3,6 @@
 See `monitor` and `oracle` for the invariants that are checked continuously.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
 from functools import partial

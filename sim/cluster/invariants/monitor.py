@@ -4,8 +4,6 @@ The monitor inspects node state on every membership change and at a fixed interv
 served bytes are checked by `oracle`.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field

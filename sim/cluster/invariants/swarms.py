@@ -4,8 +4,6 @@ Replicas share no sessions, so the readers form one swarm only if all of them ar
 the same replica. Nodes with the same view agree on the owner, and so every session must be there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 

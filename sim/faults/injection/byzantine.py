@@ -1,7 +1,5 @@
 """Handlers for the faults in `sim.faults.byzantine`."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Handlers for the faults in `sim.faults.clock`. Each read of a skewed clock counts as a hit."""
 
-from __future__ import annotations
-
 from sim.cluster.machine import ClockError
 from sim.faults import ClockDrift, ClockSkew, ClockStepBack, ClockStepForward
 from sim.faults.injection.dispatch import HitCounter, Injection, fault_handler, no_hits

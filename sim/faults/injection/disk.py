@@ -1,7 +1,5 @@
 """Handlers for the faults in `sim.faults.disk`."""
 
-from __future__ import annotations
-
 import errno
 from functools import partial
 from pathlib import PurePath

@@ -4,8 +4,6 @@ A handler applies a fault and returns a counter of its hits. Schedules can be sh
 hand, so a handler must do nothing if its target is stopped or does not exist.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

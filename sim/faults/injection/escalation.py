@@ -1,7 +1,5 @@
 """Handlers for Byzantine faults in which a member tries to exceed its permissions."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from msgspec.structs import replace

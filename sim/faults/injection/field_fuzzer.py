@@ -1,7 +1,5 @@
 """Attacker nodes that replace random fields of their messages with extreme values."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress

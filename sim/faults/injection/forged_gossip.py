@@ -1,7 +1,5 @@
 """Build and send well-formed but false gossip."""
 
-from __future__ import annotations
-
 import msgspec
 
 from gossipcache.dht.membership.member import INCARNATION_COUNTER_BITS, Member, sign_accusation

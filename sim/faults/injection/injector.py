@@ -4,8 +4,6 @@ A fault scores a *hit* each time it affects a packet, a write or another operati
 reported as vacuous if any of its faults has no hits.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Handlers for the faults in `sim.faults.network`."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Handlers for the faults in `sim.faults.process`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import trio

@@ -1,7 +1,5 @@
 """Random generators for each fault type."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

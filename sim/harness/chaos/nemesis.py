@@ -1,7 +1,5 @@
 """The nemesis: inject random faults under load, heal the cluster and verify recovery."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import trio

@@ -1,7 +1,5 @@
 """Choose random targets and parameters for faults."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

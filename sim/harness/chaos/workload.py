@@ -1,7 +1,5 @@
 """A random client workload of imports, stats, exports and deletes."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -4,8 +4,6 @@ The x unit is one virtual millisecond, so zooming only changes the `viewBox`. Th
 pixel. Labels are HTML elements positioned over the SVG by timestamp.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from html import escape

@@ -1,7 +1,5 @@
 """Assemble the HTML report: violations, replay commands, diagram and summary tables."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Choose which nodes and events to draw when a run is too large to show in full."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable

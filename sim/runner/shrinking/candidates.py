@@ -1,7 +1,5 @@
 """Generate simpler variants of any fault, based on the types and names of its fields."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from typing import Any

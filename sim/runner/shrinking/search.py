@@ -1,7 +1,5 @@
 """Run the candidate cases proposed by the shrinker."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass

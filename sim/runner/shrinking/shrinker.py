@@ -5,8 +5,6 @@ are removed with ddmin (Zeller and Hildebrandt, "Simplifying and Isolating Failu
 2002). A removed fault is replaced by None so that later faults keep their positions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable, Iterator
 from dataclasses import dataclass, replace
 from itertools import pairwise

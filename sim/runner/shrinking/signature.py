@@ -1,7 +1,5 @@
 """Normalize violation messages so that failures can be compared across runs."""
 
-from __future__ import annotations
-
 import re
 
 _TIMESTAMP_PREFIX_RE = re.compile(r"^\d+(\.\d+)? s: ")

@@ -1,7 +1,5 @@
 """Inject faults in the middle of an export."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import trio

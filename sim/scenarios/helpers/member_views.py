@@ -1,7 +1,5 @@
 """Inspect one node's view of another member."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """Write to a cluster that has lost its quorum, and check the outcome once it has recovered."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from random import Random

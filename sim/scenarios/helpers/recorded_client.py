@@ -1,7 +1,5 @@
 """Run commands one at a time, and record their results in a `CausalHistory` for each name."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Content that changes a little from one version to the next, as model weights do."""
 
-from __future__ import annotations
-
 import random
 
 

@@ -1,7 +1,5 @@
 """Invites, certificates, signed statements, and the digests that members compare."""
 
-from __future__ import annotations
-
 import random
 import ssl
 from itertools import product

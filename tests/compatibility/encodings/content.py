@@ -1,7 +1,5 @@
 """How content is hashed, laid out, patched and described in pieces."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Any
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """The files of a home. A node ignores most of them if it cannot read them, and starts anyway."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import closing

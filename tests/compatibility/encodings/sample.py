@@ -1,7 +1,5 @@
 """How an encoding is sampled, and the inputs that several samples share."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import tempfile

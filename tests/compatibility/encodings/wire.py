@@ -1,7 +1,5 @@
 """The layers below a message: keys, records, datagrams and frames."""
 
-from __future__ import annotations
-
 import io
 from contextlib import closing
 from dataclasses import replace

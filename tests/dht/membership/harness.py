@@ -1,7 +1,5 @@
 """Discrete-event simulation of a cluster of `SwimCore` instances, without Trio or I/O."""
 
-from __future__ import annotations
-
 import heapq
 import math
 import random

@@ -1,7 +1,5 @@
 """Tests for which addresses of absent members are kept, and how often they are dialed."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests for the ordering, retransmission and invalidation of gossip broadcasts."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for peer leases. Peers renew a lease with three schedulers instead of gossiping."""
 
-from __future__ import annotations
-
 import math
 import random
 

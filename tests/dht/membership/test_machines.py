@@ -1,7 +1,5 @@
 """Tests for telling which members share a machine."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import permutations
 

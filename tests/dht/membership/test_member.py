@@ -1,7 +1,5 @@
 """Tests for signing and verifying member records and accusations."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from msgspec.structs import replace

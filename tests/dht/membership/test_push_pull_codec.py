@@ -1,7 +1,5 @@
 """Tests for the push/pull messages that reconcile two member tables."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for `MembershipService` on a fake network with virtual time."""
 
-from __future__ import annotations
-
 import dataclasses
 import errno
 import random

@@ -1,7 +1,5 @@
 """Tests for saving the member list and rejoining from it after a restart."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing

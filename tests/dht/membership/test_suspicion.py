@@ -1,7 +1,5 @@
 """Tests for suspicion timeouts and the quorum needed to declare a member dead."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossipcache.dht.membership.suspicion import Suspicion

@@ -1,7 +1,5 @@
 """Tests for the SWIM state machine in a simulated cluster."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Tests for the member table and its indexes."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Tests for the timer heap."""
 
-from __future__ import annotations
-
 import math
 
 from gossipcache.dht.membership.timers import TimerHeap, TimerKey

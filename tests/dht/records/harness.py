@@ -1,7 +1,5 @@
 """An in-memory cluster of schedulers and peers that run the record service."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress

@@ -12,8 +12,6 @@ and each epoch is checked by itself. `--deletes` uses more records, and also del
 their tombstones. At the end, the dead are forgotten, and a single ring must remain.
 """
 
-from __future__ import annotations
-
 import argparse
 import heapq
 import random

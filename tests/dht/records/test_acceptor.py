@@ -1,7 +1,5 @@
 """Tests for the Paxos acceptor."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossipcache.dht.records import acceptor as replica_module

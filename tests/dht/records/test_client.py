@@ -1,7 +1,5 @@
 """Tests for reading and writing records, including batches and scheduler failures."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 from copy import deepcopy
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests for what one of two schedulers can still tell after it has been paused."""
 
-from __future__ import annotations
-
 import trio
 from trio.testing import MockClock
 

@@ -1,7 +1,5 @@
 """Tests for listing the tasks of the whole cluster."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """Examples of the rules that merge replayed writes, and choose a version without a quorum."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import count
 from typing import Any

@@ -1,7 +1,5 @@
 """Linearizability tests on random histories from `tests.dht.records.model`."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the permissions, preconditions and quotas that apply to record writes."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from unittest import mock

@@ -1,7 +1,5 @@
 """Tests for the table of writes that a scheduler serves for degraded records."""
 
-from __future__ import annotations
-
 from gossipcache.dht.records.offers import OfferTable
 from gossipcache.dht.records.task_record import TaskRecord
 from gossipcache.model.ids import NodeId

@@ -1,7 +1,5 @@
 """Tests for records on schedulers that respond slowly."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from functools import partial

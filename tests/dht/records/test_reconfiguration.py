@@ -1,7 +1,5 @@
 """Tests for when a new replica becomes ready after a ring change."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Mapping
 

@@ -1,7 +1,5 @@
 """The invariants of replay, checked on the histories of `tests.dht.records.replay_model`."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.dht.records.replay_model.cluster import run_history

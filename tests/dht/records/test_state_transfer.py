@@ -1,7 +1,5 @@
 """Tests for how much a restarted scheduler copies."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from trio.testing import MockClock

@@ -1,7 +1,5 @@
 """Tests for group commit and failure handling in the write-ahead log."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from copy import deepcopy

@@ -3,8 +3,6 @@
 `make clients` runs similar tests with huggingface_hub itself.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Mapping

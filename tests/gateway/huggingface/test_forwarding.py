@@ -1,7 +1,5 @@
 """Tests for the requests that only the upstream Hub can answer."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests that a malicious peer cannot make the mirror serve content other than the origin's."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections import Counter

@@ -1,7 +1,5 @@
 """Tests that the mirror spends few requests, and that its tokens give nobody more access."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

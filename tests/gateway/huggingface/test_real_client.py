@@ -1,7 +1,5 @@
 """Run huggingface_hub against a mirror. `make clients` installs it."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Tests that only the callers whom the origin authorizes can read gated and private models."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests for fetching missing models from the upstream Hub, once per cluster."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests that a mirrored model can be listed, deleted and pinned under its upstream name."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the paths of the Hub API."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossipcache.gateway.huggingface.urls import parse_repo_path

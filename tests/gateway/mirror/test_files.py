@@ -1,7 +1,5 @@
 """Tests for streaming a file while it is fetched. They use the Hub mirror, on real nodes."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import socket

@@ -1,7 +1,5 @@
 """Tests for the HTTP client that need no gateway."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 

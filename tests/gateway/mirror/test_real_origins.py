@@ -5,8 +5,6 @@ Fake ones stand in for origins that are slow or fail.
 Run them with `make clients`. They are skipped if the programs are not installed.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -4,8 +4,6 @@ They cover the push and pull cases of the OCI conformance suite. `make clients` 
 itself if it is installed.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests that the mirror pulls from registries with other habits, and outlives its logins."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Tests for the choice of a login from a login file."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

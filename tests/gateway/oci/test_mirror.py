@@ -1,7 +1,5 @@
 """Tests for the pull-through cache. `make clients` repeats the main ones with a real registry."""
 
-from __future__ import annotations
-
 import json
 import os
 from base64 import b64encode

@@ -1,7 +1,5 @@
 """Tests for the S3 API, writing to one node and reading from another."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import http.client

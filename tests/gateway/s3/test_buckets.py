@@ -1,7 +1,5 @@
 """Tests for the creation, deletion and listing of buckets."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.gateway.s3.test_api import Gateways, create_upload, xml_texts

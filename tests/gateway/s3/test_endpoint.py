@@ -1,7 +1,5 @@
 """Tests for S3 at the root of the port, and for presigned URLs in browsers."""
 
-from __future__ import annotations
-
 import hmac
 import time
 from base64 import b64encode

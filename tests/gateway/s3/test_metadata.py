@@ -1,7 +1,5 @@
 """Tests for the stored checksums and parts of objects."""
 
-from __future__ import annotations
-
 import hashlib
 from base64 import b64decode, b64encode
 

@@ -1,7 +1,5 @@
 """Tests for mirrored buckets. `make clients` repeats the main ones with a real S3 server."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import threading

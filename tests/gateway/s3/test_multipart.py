@@ -1,7 +1,5 @@
 """Tests for the state of multipart uploads."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from unittest.mock import AsyncMock

@@ -1,7 +1,5 @@
 """Tests that an S3 request is either honoured in full or rejected."""
 
-from __future__ import annotations
-
 import hashlib
 import http.client
 import os

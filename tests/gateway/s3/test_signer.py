@@ -1,7 +1,5 @@
 """Tests that a mirrored bucket outlives the node's credentials, and is found in any region."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

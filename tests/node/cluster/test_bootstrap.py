@@ -1,7 +1,5 @@
 """Tests for schedulers that start together, and find each other through a DNS name."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that names without enough copies are reported, and only those, in a simulated cluster."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for enrolling nodes that have an invite token but no certificate."""
 
-from __future__ import annotations
-
 import dataclasses
 from functools import partial
 from types import SimpleNamespace

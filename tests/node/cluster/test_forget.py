@@ -1,7 +1,5 @@
 """Tests for forgetting members: after a reinstall, by `forget_after` and by `cluster leave`."""
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests for the clock offset and reachability checks."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for collecting the status of the members."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Tests for the propagation and persistence of the cluster policy."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests for `cluster recover`."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

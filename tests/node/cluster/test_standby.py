@@ -1,7 +1,5 @@
 """Tests for trusted members that become schedulers when they are needed."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for `cp`, `mv`, `rollback` and version queries, none of which transfer content."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from itertools import count

@@ -1,7 +1,5 @@
 """Tests for cluster-wide and local deletion."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

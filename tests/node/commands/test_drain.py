@@ -1,7 +1,5 @@
 """Tests for `node drain`, which replicates a node's files before it leaves."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for `--drain-timeout`, which must suit both a restart and a node that never returns."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Tests for the pieces that a client gives its node."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for `import`: validation, renewal, repair and crash recovery."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable

@@ -1,7 +1,5 @@
 """Tests for listing, collecting and verifying the local store."""
 
-from __future__ import annotations
-
 import errno
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Tests for creating a name once per cluster. The scenario `single-flight` covers crashes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field

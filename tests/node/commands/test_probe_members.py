@@ -1,7 +1,5 @@
 """Tests for which holders a probe of a folder takes for proof of a copy."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Tests for the size of reads, and for when they hash content, against a real file system."""
 
-from __future__ import annotations
-
 import mmap
 import os
 from collections.abc import Iterator

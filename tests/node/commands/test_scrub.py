@@ -1,7 +1,5 @@
 """Tests that corruption on disk is found and repaired before the content is requested."""
 
-from __future__ import annotations
-
 import errno
 from contextlib import closing
 from unittest.mock import patch

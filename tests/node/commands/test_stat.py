@@ -1,7 +1,5 @@
 """Tests for listing transfers and changes, and for diagnosing unavailable tasks."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

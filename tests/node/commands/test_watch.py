@@ -1,7 +1,5 @@
 """Tests for `wait_for_version`, which reports new versions of a task."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

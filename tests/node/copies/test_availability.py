@@ -1,7 +1,5 @@
 """Tests that errors arrive in time, and explain why a name is missing or unavailable."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable
 

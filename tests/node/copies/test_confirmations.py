@@ -1,7 +1,5 @@
 """Tests for which copies a node relies on when it drops its own."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Tests that copies are created on different nodes, and replaced when a holder dies."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Tests for fetching small content inline, and for reusing pieces that are stored locally."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any

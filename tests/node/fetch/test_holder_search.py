@@ -1,7 +1,5 @@
 """Tests that a download takes its turn at the nodes that hold its blob."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

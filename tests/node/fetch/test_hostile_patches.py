@@ -1,7 +1,5 @@
 """Patches and manifests that a malicious member with write access can publish."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """Tests for content that is fetched inline, in several parts."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Patches between versions, from the import that creates one to the download that applies it."""
 
-from __future__ import annotations
-
 import random
 from functools import cache, partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for downloads from unreachable holders through a third node."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossipcache.errors import NodeUnreachable

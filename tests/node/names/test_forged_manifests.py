@@ -1,7 +1,5 @@
 """Tests for recovery from a forged manifest under a content-addressed cid."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for what it costs to resolve a path inside a directory, and for doing so during faults."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

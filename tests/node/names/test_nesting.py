@@ -1,7 +1,5 @@
 """Tests that no write puts a name inside a directory, where it would hide a file."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

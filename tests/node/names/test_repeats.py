@@ -1,7 +1,5 @@
 """Tests of repeats, the writes of content that a name has already."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import count

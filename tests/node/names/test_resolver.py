@@ -1,7 +1,5 @@
 """Tests for which content a name resolves to."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Tests for how a node applies records that arrive at an awkward time."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

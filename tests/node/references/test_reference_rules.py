@@ -1,7 +1,5 @@
 """Tests for the rules that derive a task's references from its record."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import pytest

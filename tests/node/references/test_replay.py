@@ -1,7 +1,5 @@
 """Tests of the writes that are made while one of two schedulers is off, and of their replay."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager, nullcontext

@@ -1,7 +1,5 @@
 """Tests that replaced content stays available, so that only changed pieces are transferred."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from functools import partial

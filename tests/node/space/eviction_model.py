@@ -5,8 +5,6 @@ because a delayed response is the same as a delayed decision. An attempt may be 
 point, which stands for a timeout, a tie or a crash.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Literal, NamedTuple

@@ -1,7 +1,5 @@
 """Tests that a full store evicts the least recently used blobs, and never one that must stay."""
 
-from __future__ import annotations
-
 import errno
 from functools import partial
 from unittest.mock import patch

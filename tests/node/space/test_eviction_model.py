@@ -1,7 +1,5 @@
 """Tests that no interleaving of evictions and drains loses a copy, and that each rule is needed."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.node.space.eviction_model import EvictionModel, Mutant, Outcome

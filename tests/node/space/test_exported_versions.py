@@ -1,7 +1,5 @@
 """Tests for what `export --remove-first` may evict."""
 
-from __future__ import annotations
-
 from gossipcache.model.ids import derive_task_id
 from tests.node.harness import PIECE_BYTES, SimCluster, run_in_cluster
 from tests.node.helpers import import_latest

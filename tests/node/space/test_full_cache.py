@@ -1,7 +1,5 @@
 """Full is the normal state of a cache, so it fails no read, and still has hits."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 

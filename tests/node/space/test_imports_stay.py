@@ -1,7 +1,5 @@
 """Tests that what a node imported stays on it until it is deleted."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import pytest

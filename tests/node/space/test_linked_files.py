@@ -1,7 +1,5 @@
 """Tests that a linked import counts against the quota once the user's file is gone."""
 
-from __future__ import annotations
-
 from pathlib import PurePath
 
 import pytest

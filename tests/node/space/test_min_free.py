@@ -1,7 +1,5 @@
 """Tests that a nearly full disk evicts spare copies, and nothing else."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

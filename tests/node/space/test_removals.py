@@ -1,7 +1,5 @@
 """Tests that content leaves the store through one function, which logs the reason."""
 
-from __future__ import annotations
-
 import ast
 import logging
 import re

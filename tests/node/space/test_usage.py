@@ -1,7 +1,5 @@
 """Tests that totals and listings of a large store are right, and do not visit all of it."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from unittest.mock import patch

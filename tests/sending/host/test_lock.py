@@ -1,7 +1,5 @@
 """Tests for two commands that write the same output."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable

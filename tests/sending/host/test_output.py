@@ -1,7 +1,5 @@
 """Tests for how a host updates a directory that is not empty."""
 
-from __future__ import annotations
-
 import errno
 import os
 import time

@@ -1,7 +1,5 @@
 """Tests for the directory that a host checks before it receives anything."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 from unittest.mock import Mock

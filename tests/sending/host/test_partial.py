@@ -1,7 +1,5 @@
 """Tests for the directory of an unfinished download, which tar may have filled with anything."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import closing

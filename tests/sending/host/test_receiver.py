@@ -1,7 +1,5 @@
 """Tests for hosts that are short of disk space."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Tests for a host that hangs while its link works."""
 
-from __future__ import annotations
-
 import shlex
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for the rights that the sender gives to its hosts."""
 
-from __future__ import annotations
-
 from gossipcache.auth.credentials import decode_credentials
 from gossipcache.model.ids import derive_node_id
 from gossipcache.protocol.signing import Identity

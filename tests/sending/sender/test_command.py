@@ -1,7 +1,5 @@
 """Tests for `send`, with real processes behind a stand-in for ssh."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -4,8 +4,6 @@ The job runs in the sender's process, and takes a seeded number of steps wheneve
 looks at the source. A seed therefore decides where each change falls, without any sleeping.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import threading

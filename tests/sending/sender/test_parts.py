@@ -1,7 +1,5 @@
 """Tests for what the source sends to hosts that are not empty, and of files that repeat."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """Tests for a source on a host: pulls, and copies between hosts."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for a source in which a job appends to logs, and rotates and rewrites checkpoints."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import shutil

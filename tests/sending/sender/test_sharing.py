@@ -1,7 +1,5 @@
 """Tests for the diagnosis of hosts that could not reach each other."""
 
-from __future__ import annotations
-
 from gossipcache.sending.sender.sharing import HostTraffic, find_separated_hosts
 from gossipcache.ssh.messages.common import Done
 from gossipcache.ssh.messages.send import HOST_PORT

@@ -1,7 +1,5 @@
 """Tests for `send` with a source that other programs are writing to, or that is a destination."""
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A source on another machine can choose only the content of DIR/NAME."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """Tests for a source of which some part cannot be read."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

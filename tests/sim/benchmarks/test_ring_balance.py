@@ -1,7 +1,5 @@
 """Tests for hash ring balance and minimal key movement."""
 
-from __future__ import annotations
-
 import pytest
 
 from sim.benchmarks.ring_balance import MAX_PEAK_TO_MEAN, measure_balance

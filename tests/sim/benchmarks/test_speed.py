@@ -1,7 +1,5 @@
 """Tests for the simulator speed benchmarks."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the `check-determinism` command."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that `CausalHistory` objects to each broken invariant, and to no legal outcome."""
 
-from __future__ import annotations
-
 from sim.cluster.invariants.causality import CausalHistory, Write
 
 EPOCH = 1

@@ -1,7 +1,5 @@
 """Tests for the event log and the wiretap that feeds it."""
 
-from __future__ import annotations
-
 import pytest
 
 from sim.cluster.event_log import EventLog, ProcessEvent, ViewEvent

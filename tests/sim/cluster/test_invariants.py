@@ -1,7 +1,5 @@
 """Tests that the invariant checkers detect deliberately introduced failures."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 

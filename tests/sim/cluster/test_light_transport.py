@@ -1,7 +1,5 @@
 """Tests for clusters that use the light transport."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

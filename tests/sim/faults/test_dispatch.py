@@ -1,7 +1,5 @@
 """Tests for errors raised by fault handlers."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossipcache.errors import EncodeError, NodeUnreachable

@@ -1,7 +1,5 @@
 """Tests for the fuzzer that mutates and re-signs message fields."""
 
-from __future__ import annotations
-
 from random import Random
 
 import cbor2

@@ -1,7 +1,5 @@
 """Tests that overlapping faults on one machine combine and expire independently."""
 
-from __future__ import annotations
-
 from pathlib import PurePath
 from typing import Any
 

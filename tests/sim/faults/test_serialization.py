@@ -1,7 +1,5 @@
 """Tests for the JSON encoding of fault schedules."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests for the fault generators and for replaying chaos runs."""
 
-from __future__ import annotations
-
 import msgspec
 
 from sim.faults import (

@@ -1,7 +1,5 @@
 """Tests for scenario registration."""
 
-from __future__ import annotations
-
 import pytest
 
 from sim.harness.registry import RunContext, register_scenario

@@ -1,7 +1,5 @@
 """Tests for virtual time, deterministic scheduling and process suspension."""
 
-from __future__ import annotations
-
 import os
 import random
 import secrets

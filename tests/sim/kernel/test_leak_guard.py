@@ -1,7 +1,5 @@
 """Tests that the leak guard catches nodes that use real time, randomness or I/O."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

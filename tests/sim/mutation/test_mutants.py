@@ -1,7 +1,5 @@
 """Tests that mutants apply to the current source and that scenarios detect them."""
 
-from __future__ import annotations
-
 from importlib import import_module
 
 import pytest

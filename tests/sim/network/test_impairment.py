@@ -1,7 +1,5 @@
 """Tests for each link impairment, using a pair of hosts."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Tests for simulated latency, loss, partitions and host failures."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import pytest

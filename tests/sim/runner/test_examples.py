@@ -1,7 +1,5 @@
 """Regression tests that replay the recorded failures in `sim/examples`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

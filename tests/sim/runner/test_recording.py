@@ -1,7 +1,5 @@
 """Tests for recording and replaying runs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

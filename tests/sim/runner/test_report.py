@@ -1,7 +1,5 @@
 """Tests for the HTML report."""
 
-from __future__ import annotations
-
 import re
 import xml.etree.ElementTree as ET
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for running many seeds in parallel."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for the broadcast scenarios at small sizes. `make soak` runs larger ones."""
 
-from __future__ import annotations
-
 import pytest
 
 from sim.harness.registry import RunReport, run_scenario

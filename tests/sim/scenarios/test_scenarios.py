@@ -1,7 +1,5 @@
 """Tests that every scenario holds its invariants and that its faults take effect."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

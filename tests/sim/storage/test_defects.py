@@ -1,7 +1,5 @@
 """Tests for torn, lost and misdirected writes and other disk defects."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import PurePath
 

@@ -1,7 +1,5 @@
 """Tests for the simulated disk's crash semantics, capacity limit and bit rot."""
 
-from __future__ import annotations
-
 import errno
 import random
 from pathlib import PurePath

@@ -1,7 +1,5 @@
 """Tests for fetching digest pages from several parents and for connection shutdown."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import cast

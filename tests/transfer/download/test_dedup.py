@@ -1,7 +1,5 @@
 """Tests for copying the pieces of a download from other blobs in the local store."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import PurePath
 from unittest.mock import patch

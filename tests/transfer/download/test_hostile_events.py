@@ -1,7 +1,5 @@
 """Tests that nothing a parent or a scheduler sends can fail an assertion of the download."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

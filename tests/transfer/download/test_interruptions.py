@@ -1,7 +1,5 @@
 """Tests that inject a cancellation or disk error at many points in a download."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing, suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests for `StartQueues`, in virtual time."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked

@@ -1,7 +1,5 @@
 """Tests for the download statistics reported to schedulers."""
 
-from __future__ import annotations
-
 from gossipcache.model.ids import NodeId
 from gossipcache.protocol.bitmap import PieceSet
 from gossipcache.protocol.swarm import PieceReport

@@ -1,7 +1,5 @@
 """Tests for verifying, writing and syncing downloaded pieces."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import PurePath
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that the holes of sparse files are hashed correctly without being read."""
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 from pathlib import Path

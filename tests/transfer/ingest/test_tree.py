@@ -1,7 +1,5 @@
 """Tests for importing a directory, which the client serializes and the node stores."""
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Generate damaged and hostile chains of patches."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Windows that Zstandard does not accept as an ordinary dictionary."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Damaged and hostile patches, and the work and memory that they may cost."""
 
-from __future__ import annotations
-
 import random
 import tracemalloc
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Round trips through the encoder, the writer and the decoder."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Mapping
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Helpers that damage a store, and check its invariants."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from contextlib import closing

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import errno
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import errno
 from contextlib import closing, nullcontext
 from pathlib import Path

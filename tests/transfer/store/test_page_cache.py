@@ -1,7 +1,5 @@
 """The store's own copy of a moved export must leave the memory to the user's program."""
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import os

@@ -1,7 +1,5 @@
 """Kill the process, or cut the power, at every step of every operation."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from contextlib import closing

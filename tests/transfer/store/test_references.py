@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from gossipcache.model.ids import BlobId
 from gossipcache.transfer.store.rows import Reference, RemovalReason
 from tests.transfer.store.support import (

@@ -1,7 +1,5 @@
 """Tests for moving a blob to a new file while another thread does the same."""
 
-from __future__ import annotations
-
 from tests.fakes.manifests import TASK
 from tests.transfer.store.support import NEW, SimHarness
 

@@ -1,7 +1,5 @@
 """Tests for super-seeding, in which a complete parent suggests each child different pieces."""
 
-from __future__ import annotations
-
 from gossipcache.model.ids import NodeId
 from gossipcache.protocol.blob import LEAF_BYTES, MIN_LEAF_BYTES, BlobInfo
 from gossipcache.transfer.upload.super_seeding import (

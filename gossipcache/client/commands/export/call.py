@@ -1,7 +1,5 @@
 """What every step of an export is given."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from msgspec import Struct

@@ -3,8 +3,6 @@
 Every command imports this module, so those that do the work are imported only when needed.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import stat

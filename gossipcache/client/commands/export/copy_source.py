@@ -3,8 +3,6 @@
 It takes one request, and the node may give us the files that it has downloaded.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress

@@ -20,8 +20,6 @@ The guard fails closed. `delete` stops if it cannot read the output or the recor
 stops if it would leave a foreign path unprotected because it cannot save the record.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Callable, Collection, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Find out what the output path of an export is, and whether we can write to it."""
 
-from __future__ import annotations
-
 import os
 import stat
 from contextlib import suppress

@@ -4,8 +4,6 @@ The node normally passes the descriptors of its stored copy. If it has none to p
 scratch file that the client provides.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -3,8 +3,6 @@
 Pass the text as the user wrote it. `pathlib` drops the `./` that marks it as a path.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Callable, Sequence

@@ -7,8 +7,6 @@ If the cache has room, it gets the output's pieces before the download, and not 
 download is then an ordinary one, and the node serves those pieces to the machines that lack them.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import time

@@ -1,7 +1,5 @@
 """Remember what an export has written, so that the next one need not read it."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import time

@@ -3,8 +3,6 @@
 The user's `overwrite` and `delete` were meant for what the path held when the command began.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from contextlib import suppress

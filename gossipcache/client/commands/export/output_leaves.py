@@ -3,8 +3,6 @@
 We only guess which file holds the bytes. Each leaf is checked against its digest before it is used.
 """
 
-from __future__ import annotations
-
 import os
 from bisect import bisect_right
 from collections import defaultdict

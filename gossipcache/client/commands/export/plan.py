@@ -4,8 +4,6 @@ There are two. `choose_start` decides whether to compare the output at all. Afte
 `choose_source` decides where the files that differ come from.
 """
 
-from __future__ import annotations
-
 import enum
 import sys
 from typing import Literal

@@ -3,8 +3,6 @@
 The outline is the only place where patterns and inner paths select files.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Iterable, Iterator

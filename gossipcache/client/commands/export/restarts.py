@@ -1,7 +1,5 @@
 """Repeat an export that a restart of its own node has interrupted."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Why an attempt at an export has ended, if another may succeed. Only `update` recovers."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterator
 from contextlib import contextmanager

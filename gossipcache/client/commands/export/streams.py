@@ -1,7 +1,5 @@
 """Export to pipes, devices, descriptors and mounted files, which are never replaced."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterator

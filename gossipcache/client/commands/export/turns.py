@@ -7,8 +7,6 @@ output up to date, instead of staging a copy each.
 If we cannot create the lock, we export without it. The home may be read-only, or its disk full.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

@@ -10,8 +10,6 @@ That is the order of `fetch` in iroh-blobs. One attempt has four steps:
 A source never repeats a step. It raises, and `OutputUpdate` decides whether to try again, and how.
 """
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from functools import partial
 from typing import TYPE_CHECKING, Protocol

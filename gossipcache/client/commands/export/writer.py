@@ -3,8 +3,6 @@
 The simulator runs this module too, so it must not use `os` or a clock.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING

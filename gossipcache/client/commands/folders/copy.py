@@ -4,8 +4,6 @@ A move deletes nothing until every entry has its new name. So one of the two fol
 moment, and running the command again finishes it.
 """
 
-from __future__ import annotations
-
 import time
 
 from msgspec.structs import replace

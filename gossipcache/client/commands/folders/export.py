@@ -5,8 +5,6 @@ what is in their way, and the files that the output has already. An export that 
 keeps the files that it has written, and the next one goes on from there.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import time

@@ -4,8 +4,6 @@ The driver compares a small file with the node's copy, and so downloads one that
 its own stat cache for the large ones.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 A name is any text, so we refuse one that is no plain relative path, rather than guess a path.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from itertools import accumulate

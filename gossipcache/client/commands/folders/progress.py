@@ -1,7 +1,5 @@
 """Add up the progress of the threads that work on a folder, and report it from the caller's."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from contextvars import copy_context

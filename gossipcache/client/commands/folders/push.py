@@ -1,7 +1,5 @@
 """Copy the entries of a folder to other nodes."""
 
-from __future__ import annotations
-
 import time
 from functools import partial
 from itertools import product

@@ -1,7 +1,5 @@
 """Describe a folder, and find out whether all of its files can be read."""
 
-from __future__ import annotations
-
 import math
 
 from gossipcache.client.checkouts.cache import look_up_tasks

@@ -1,7 +1,5 @@
 """Import a path, choosing how its content gets to the node."""
 
-from __future__ import annotations
-
 import os
 import time
 

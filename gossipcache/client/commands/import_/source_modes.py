@@ -1,7 +1,5 @@
 """Find the mask of a single file that is imported; see `model.modes`."""
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

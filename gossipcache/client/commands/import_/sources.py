@@ -4,8 +4,6 @@ The node may have different mounts and permissions than the caller, so it never 
 itself. It receives a descriptor for a regular file, and a stream for anything else.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import stat

@@ -1,7 +1,5 @@
 """Tell the user which option would make an import fit, and advise none that would not."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from gossipcache.client.transport.api import ControlClient

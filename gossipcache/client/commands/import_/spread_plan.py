@@ -1,7 +1,5 @@
 """Decide which machines get the files of `import --spread`. Nothing is changed here."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Import a directory, reading only the files that have changed since its last import."""
 
-from __future__ import annotations
-
 import heapq
 import os
 import time

@@ -1,7 +1,5 @@
 """Run one export on several members at the same time. A host fails alone."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import os

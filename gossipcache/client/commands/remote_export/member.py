@@ -1,7 +1,5 @@
 """A host's side of `export --hosts`."""
 
-from __future__ import annotations
-
 import os
 from functools import partial
 from pathlib import Path, PurePath

@@ -4,8 +4,6 @@ We choose the machines (`import_.spread_plan`), and the node moves each file the
 published it (`node.names.handover`). Nothing else is recorded, so running it again resumes.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """List the files of `import --spread`, and remember which of them the cluster has already."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 from pathlib import PurePath

@@ -1,7 +1,5 @@
 """A scheduler's side of read leases. The package's docstring has the argument for their safety."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from contextlib import suppress

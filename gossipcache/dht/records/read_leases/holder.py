@@ -1,7 +1,5 @@
 """A reader's side of read leases. The package's docstring has the argument for their safety."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

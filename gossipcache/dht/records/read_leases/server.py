@@ -1,7 +1,5 @@
 """Tie a scheduler's grants to its acceptor and its journal."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Count the random histories that violate each invariant of replay, or explain one of them."""
 
-from __future__ import annotations
-
 import argparse
 import logging
 import sys

@@ -1,7 +1,5 @@
 """The commands and faults of a history, and their notation."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, replace

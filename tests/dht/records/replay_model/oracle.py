@@ -1,7 +1,5 @@
 """The judge of a history. It uses exact sets of writes, and never reads a dot or a context."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field, replace
 

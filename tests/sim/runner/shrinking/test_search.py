@@ -1,7 +1,5 @@
 """Tests that shrink a real failing run, in which one fault among several is the cause."""
 
-from __future__ import annotations
-
 import json
 from functools import partial
 from pathlib import Path

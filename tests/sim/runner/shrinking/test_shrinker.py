@@ -1,7 +1,5 @@
 """Tests for the shrinking algorithm, using predicates in place of simulation runs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest
