@@ -19,7 +19,13 @@ import ssl
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from cryptography import x509
+lazy from cryptography.exceptions import UnsupportedAlgorithm
+lazy from cryptography.hazmat.primitives import serialization
+lazy from cryptography.hazmat.primitives.asymmetric import ed25519
+lazy from cryptography.x509.oid import NameOID
 
 from gossipcache.auth.credentials import Credentials
 from gossipcache.auth.permissions import may_peer_write
@@ -42,9 +48,6 @@ from gossipcache.protocol.policy import (
     verify_signing_keys,
 )
 from gossipcache.protocol.signing import Identity, PublicKey, Signed
-
-if TYPE_CHECKING:
-    from cryptography import x509
 
 MAX_CACHED_ADMISSIONS = 50_000
 """More than the member table holds, because the admissions of members are never evicted."""
@@ -419,10 +422,6 @@ def parse_node_certificate(der: bytes | None) -> tuple[PublicKey, NodeClaims]:
 
     Raises `NotPermitted` if the certificate is missing or is not a node certificate.
     """
-    from cryptography import x509
-    from cryptography.exceptions import UnsupportedAlgorithm
-    from cryptography.hazmat.primitives.asymmetric import ed25519
-    from cryptography.x509.oid import NameOID
 
     def values(name: x509.Name, oid: x509.ObjectIdentifier) -> list[str]:
         return [str(attribute.value) for attribute in name.get_attributes_for_oid(oid)]
@@ -463,11 +462,6 @@ def _issue_certificate(
     invite: bytes = b"",
 ) -> str:
     """Issue a PEM certificate for `key`. `ca_depth` is the CA path length, or None for a leaf."""
-    from cryptography import x509
-    from cryptography.hazmat.primitives import serialization
-    from cryptography.hazmat.primitives.asymmetric import ed25519
-    from cryptography.x509.oid import NameOID
-
     fields = [
         (NameOID.COMMON_NAME, _key_to_common_name(key)),
         (NameOID.ORGANIZATION_NAME, invite.hex()),

@@ -61,6 +61,8 @@ from gossipcache.requests import (
     MAX_BATCHED_FILE_BYTES,
     ImportRequest,
 )
+lazy from gossipcache.client.commands.batches import import_files
+lazy from gossipcache.client.commands.spread.command import import_spread
 
 STDIN_CHUNK_BYTES = 1024 * 1024
 MAX_BATCH_FILES = 1000
@@ -119,8 +121,6 @@ def import_command(
             request = add_mask(requests[0], read_stream_mask(0))
             result = client.upload(request, _iter_stdin_chunks(bar), bar)
         elif request.spread:
-            from gossipcache.client.commands.spread.command import import_spread  # Slow to load.
-
             result = import_spread(client, requests[0], bar, path_filter)
         else:
             result = import_path(client, requests[0], bar, path_filter)
@@ -227,8 +227,6 @@ def _import_batch(
             return [import_path(client, requests[0], bar, path_filter)]
         except GossipcacheError as error:
             return [error]
-    from gossipcache.client.commands.batches import import_files  # Its thread pool is slow to load.
-
     return import_files(client, requests, has_all_options=True)
 
 

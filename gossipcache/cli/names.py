@@ -19,6 +19,7 @@ from gossipcache.client.commands.name_lookup import look_up_name, retarget_copy
 from gossipcache.model.results import ImportResult
 from gossipcache.model.units import format_count, format_size
 from gossipcache.requests import CopyRequest, RollbackRequest, TaskQuery
+lazy from gossipcache.client.commands.folders.copy import copy_folder
 
 _copy_options = combine_decorators(
     click.argument("source", metavar="SRC"),
@@ -82,8 +83,6 @@ def _copy(options: GlobalOptions, source: str, tag: str, **fields: Any) -> None:
 
 
 def _copy_folder(options: GlobalOptions, folder: Folder, request: CopyRequest) -> None:
-    from gossipcache.client.commands.folders.copy import copy_folder
-
     result = copy_folder(options.connect(), folder, request, options.open_checkouts())
     summary = _format_copy(request, result)
     _print_result(options, result, f"{summary}, {format_count(len(folder.files), 'file')}")

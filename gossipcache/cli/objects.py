@@ -58,6 +58,11 @@ from gossipcache.requests import (
     StatusRequest,
     TaskQuery,
 )
+lazy from gossipcache.cli.send import list_hosts, show_hosts
+lazy from gossipcache.client.commands.folders.export import export_folder, make_hosts_error
+lazy from gossipcache.client.commands.folders.stat import stat_folder
+lazy from gossipcache.client.commands.prefix_delete import plan_deletion, run_deletion
+lazy from gossipcache.client.commands.remote_export.command import RemoteExport
 
 
 @click.command("stat", epilog=format_examples("stat model -t v2", "stat run-7/step-900/"))
@@ -90,8 +95,6 @@ def stat_command(options: GlobalOptions, /, task: TaskQuery, **fields: Any) -> N
 
 
 def _stat_folder(options: GlobalOptions, folder: Folder, request: StatRequest) -> None:
-    from gossipcache.client.commands.folders.stat import stat_folder
-
     try:
         info = stat_folder(options.connect(), folder, request)
     except FolderUnavailable as error:
@@ -159,8 +162,6 @@ def _export_folder(
     hosts: tuple[str, ...],
     flags: dict[str, Any],
 ) -> None:
-    from gossipcache.client.commands.folders.export import export_folder, make_hosts_error
-
     if hosts:
         raise make_hosts_error(folder)
     check_output_path(options, folder.task.cid, target)
@@ -173,9 +174,6 @@ def _export_folder(
 def _export_to_hosts(
     options: GlobalOptions, request: ExportRequest, target: str, hosts: tuple[str, ...]
 ) -> None:
-    from gossipcache.cli.send import list_hosts, show_hosts
-    from gossipcache.client.commands.remote_export.command import RemoteExport
-
     client, names = options.connect(), list_hosts(hosts, None)
     check_output_path(options, request.task.cid, target, hosts=names)
     remote = RemoteExport(client, request, target, names, may_start_node=options.autostart)
@@ -289,8 +287,6 @@ def _delete_prefix(
     may_prompt: bool,
     timeout_s: float,
 ) -> None:
-    from gossipcache.client.commands.prefix_delete import plan_deletion, run_deletion
-
     client = options.connect()
     result, error = plan_deletion(client, prefix, keep_last), None
     if not dry_run:

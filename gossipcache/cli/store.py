@@ -36,6 +36,7 @@ from gossipcache.requests import (
     UsageRequest,
     VerifyRequest,
 )
+lazy from gossipcache.client.commands.maintenance import collect_garbage
 
 MAX_NAMES_IN_HINT = 3
 
@@ -124,8 +125,6 @@ def gc_command(options: GlobalOptions, /, **flags: bool) -> None:
 
     The users of a system-wide node can remove only their own checkouts (exit code 10).
     """
-    from gossipcache.client.commands.maintenance import collect_garbage
-
     request = GcRequest(**flags)
     result, refusal = collect_garbage(options.connect(), options.open_checkouts(), request)
     if refusal is not None:

@@ -22,6 +22,13 @@ from gossipcache.home.system_node import (
     explain_missing_node,
     has_system_node,
 )
+lazy from gossipcache.client.launch.environment import build_node_environment
+lazy from gossipcache.client.launch.spawn import spawn_node
+lazy from gossipcache.client.launch.user_service import UserService
+lazy from gossipcache.home.autostart_block import find_autostart_obstacle
+lazy from gossipcache.home.command_locks import lock_startup
+lazy from gossipcache.home.config_file import read_settings
+lazy from gossipcache.home.identity import is_member
 
 START_TIMEOUT_S = 30.0
 SYSTEM_NODE_RESTART_TIMEOUT_S = 10.0
@@ -35,11 +42,6 @@ def start_background_node(
 
     If the node fails to start, its error is raised here. After `TimedOut`, it goes on starting.
     """
-    from gossipcache.client.launch.environment import build_node_environment
-    from gossipcache.client.launch.spawn import spawn_node
-    from gossipcache.client.launch.user_service import UserService
-    from gossipcache.home.config_file import read_settings
-
     home.prepare()
     home.warn_if_store_is_remote()
     settings = read_settings(home, flags)
@@ -86,10 +88,6 @@ def ensure_node_listening(
 
 def _start_on_demand(client: ControlClient, announce: Callable[[str], None]) -> None:
     """Start the client's node, unless another command does so first."""
-    from gossipcache.home.command_locks import lock_startup
-    from gossipcache.home.config_file import read_settings
-    from gossipcache.home.identity import is_member
-
     home = client.home
     home.prepare()
     with lock_startup(home, client.deadline.remaining_s):
@@ -104,9 +102,6 @@ def _start_on_demand(client: ControlClient, announce: Callable[[str], None]) -> 
 
 def can_autostart(home: Home) -> bool:
     """Return whether the node in `home` may be started without the user asking for it."""
-    from gossipcache.home.autostart_block import find_autostart_obstacle
-    from gossipcache.home.config_file import read_settings
-
     if has_system_node(home) or find_autostart_obstacle(home):
         return False
     # A listen address in the environment indicates a container that will start its own node.

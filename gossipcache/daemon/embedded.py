@@ -12,7 +12,6 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
 
 import trio
 
@@ -48,9 +47,7 @@ from gossipcache.system.concurrency import supervise, unwrap_single_error
 from gossipcache.system.own_user_network import OwnUserNetwork
 from gossipcache.system.real_env import create_real_env
 from gossipcache.system.sockets import TrioNetwork
-
-if TYPE_CHECKING:
-    from gossipcache.client.library.async_cache import AsyncCache
+lazy from gossipcache.client.library.async_cache import AsyncCache
 
 _log = logging.getLogger(__name__)
 
@@ -235,10 +232,6 @@ async def open_node(
             privileged.
         UsageError: A setting is invalid, or the address is unavailable.
     """
-    from gossipcache.client.library.async_cache import (
-        AsyncCache,  # The daemon does not need this import.
-    )
-
     node_home = resolve_home(None if home is None else os.fspath(home))
     flags = {"listen": listen, "join": join, "name": name, **(settings or {})}
     resolved = read_settings(node_home, flags)

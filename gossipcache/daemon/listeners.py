@@ -23,6 +23,8 @@ from gossipcache.model.ids import Address
 from gossipcache.node.node import Node
 from gossipcache.requests import Role
 from gossipcache.system.text import read_typed_text
+lazy from gossipcache.daemon.console import Console
+lazy from gossipcache.gateway.server import Gateway
 
 LISTEN_BACKLOG = 1024
 PRIVATE_SOCKET_MODE = 0o600
@@ -209,10 +211,6 @@ async def serve_gateway(
     bound address through `task_status`. Raises `UsageError` if the address, the token file or the
     certificate is unusable.
     """
-    # Most nodes have no gateway, and start faster without these modules.
-    from gossipcache.daemon.console import Console
-    from gossipcache.gateway.server import Gateway
-
     config = node.config.gateway
     assert config.listen is not None
     load_tokens = None if config.tokens is None else TokenFile(config.tokens).load

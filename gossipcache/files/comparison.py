@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from itertools import filterfalse
 from pathlib import PurePath
 from stat import S_ISVTX
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 from gossipcache.errors import Conflict, UsageError
 from gossipcache.files.dir_handles import DirHandleCache, EntryKind, PathParts
@@ -22,9 +22,7 @@ from gossipcache.files.staging_dirs import StagingDirs
 from gossipcache.model.modes import extend_mask
 from gossipcache.model.units import format_truncated_list
 from gossipcache.system.filesystem import Disk, DiskFile, FileStat
-
-if TYPE_CHECKING:
-    from gossipcache.protocol.listing import FileEntry
+lazy from gossipcache.protocol.listing import FileEntry
 
 _FAT_TICK_NS = 2 * 10**9
 _MAX_NAMES_IN_ERROR = 20

@@ -3,7 +3,6 @@
 from contextlib import suppress
 from functools import cache
 from stat import S_IWGRP, S_IWOTH
-from typing import TYPE_CHECKING
 
 from gossipcache.errors import GossipcacheError
 from gossipcache.files.dir_handles import DirHandleCache, PathParts
@@ -18,9 +17,7 @@ from gossipcache.model.modes import (
     has_same_grants,
 )
 from gossipcache.system.filesystem import ROOT_UID, DirHandle, FileStat
-
-if TYPE_CHECKING:
-    from gossipcache.protocol.listing import FileEntry
+lazy from gossipcache.protocol.listing import FileEntry
 
 
 class OutputModes:

@@ -2,14 +2,11 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from gossipcache.model.path_filter import ALL_PATHS, PathFilter
-
-if TYPE_CHECKING:
-    from gossipcache.model.results import FetchResult
-    from gossipcache.protocol.listing import FileEntry
-    from gossipcache.requests import ExportRequest
+lazy from gossipcache.model.results import FetchResult
+lazy from gossipcache.protocol.listing import FileEntry
+lazy from gossipcache.requests import ExportRequest
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,7 +9,6 @@ from contextlib import closing, suppress
 from dataclasses import KW_ONLY, dataclass
 from pathlib import PurePath
 from stat import S_IRWXU, S_ISGID
-from typing import TYPE_CHECKING
 
 from gossipcache.errors import GossipcacheError
 from gossipcache.files.dir_handles import DirHandleCache, EntryKind, PathParts
@@ -24,9 +23,7 @@ from gossipcache.system.filesystem import (
     DiskFile,
     FileStat,
 )
-
-if TYPE_CHECKING:
-    from gossipcache.protocol.listing import FileEntry
+lazy from gossipcache.protocol.listing import FileEntry
 
 _MIN_BULK_SYNC_COUNT = 33
 _NO_LINK_ERRNOS = LINK_UNSUPPORTED_ERRNOS | {errno.EXDEV, errno.EACCES, errno.ENOENT}

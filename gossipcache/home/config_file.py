@@ -6,6 +6,8 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
+lazy import tomlkit
+
 from gossipcache.errors import NotPermitted, UsageError
 from gossipcache.home.command_locks import lock_config
 from gossipcache.home.directory import Home, SettingValues
@@ -13,6 +15,7 @@ from gossipcache.home.private_files import write_private_file
 from gossipcache.home.settings import Settings, load_settings, parse_config, to_toml_value
 from gossipcache.system.paths import is_present, resolve_symlinks
 from gossipcache.system.text import read_typed_text
+lazy from gossipcache.system.disk import has_access
 
 
 def read_config_text(home: Home) -> str:
@@ -57,8 +60,6 @@ def update_config(
 
 
 def _edit_toml(text: str, changes: Mapping[str, object]) -> str:
-    import tomlkit  # Slow to import, and most starts change nothing.
-
     document = tomlkit.parse(text)
     for key, value in changes.items():
         table: Any = document
@@ -76,8 +77,6 @@ def _edit_toml(text: str, changes: Mapping[str, object]) -> str:
 
 
 def _replace_file(path: Path, text: str) -> None:
-    from gossipcache.system.disk import has_access  # Most commands only read the file.
-
     target = resolve_symlinks(path)  # Preserve a symlink, such as one into a dotfiles repo.
     mode = stat.S_IMODE(target.stat().st_mode) if is_present(target) else None
     # rename(2) would replace a read-only file, so check the permissions explicitly.

@@ -5,6 +5,8 @@ import pwd
 from contextlib import suppress
 from pathlib import Path
 
+lazy import platformdirs
+
 from gossipcache.errors import from_os_error
 from gossipcache.home.directory import Home, find_existing_ancestor, get_per_host_home_name
 from gossipcache.home.host import is_on_network_file_system
@@ -144,6 +146,4 @@ def _find_root_cache() -> str:
 
 def _get_user_cache() -> str:
     """Return the cache directory, or raise `RuntimeError` without `$HOME` and a passwd entry."""
-    import platformdirs
-
     return platformdirs.user_cache_dir("gossipcache", appauthor=False)

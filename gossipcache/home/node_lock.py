@@ -19,6 +19,7 @@ from gossipcache.home.file_lock import NO_FLOCK_ERRNOS, FileLock
 from gossipcache.home.host import ProcessIdentity, get_host_name, identify_process
 from gossipcache.home.private_files import read_json_object, write_json_object, write_private_file
 from gossipcache.system.paths import is_present, read_if_present
+lazy from gossipcache.system.build import compute_build_id
 
 NODE_LOCK_TIMEOUT_S = 0.2
 """How long a starting node waits for the lock, because `is_locked` also holds it briefly."""
@@ -114,8 +115,6 @@ def find_running_node(home: Home) -> RunningNode | None:
 
 def is_outdated(home: Home) -> bool:
     """Return whether a node of another build is running in `home`."""
-    from gossipcache.system.build import compute_build_id  # BLAKE3 is slow to import.
-
     running = find_running_node(home)
     return running is not None and running.build_id != compute_build_id()
 

@@ -9,6 +9,8 @@ from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from typing import Any
+lazy import logging
+lazy import tempfile
 
 from gossipcache.errors import (
     IntegrityError,
@@ -27,8 +29,6 @@ def get_user_temp_path() -> str:
         if os.access(parent, os.W_OK | os.X_OK):
             break
     else:
-        import tempfile
-
         parent = tempfile.gettempdir()
     return os.path.join(parent, f"gossipcache-{os.geteuid()}")
 
@@ -156,8 +156,6 @@ def _supports_file_modes(directory: Path) -> bool:
 @cache
 def warn_once(warning: str) -> None:
     """Log `warning` at most once per process."""
-    import logging  # Slow to import, and most commands never warn.
-
     logging.getLogger("gossipcache.home").warning(warning)
 
 

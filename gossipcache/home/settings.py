@@ -13,6 +13,7 @@ from dataclasses import asdict, dataclass, fields, is_dataclass
 from importlib.util import find_spec
 from pathlib import PurePath
 from typing import Any, Literal
+lazy import difflib
 
 from gossipcache.errors import NotPermitted, UnsupportedVersion, UsageError
 from gossipcache.model.config import INTERNAL, NodeConfig, TopLevelConfig
@@ -353,8 +354,6 @@ def _find_spec(key: str, file_name: str = "") -> _SettingSpec:
     """Return the declaration of `key`, or raise `UsageError` with a suggestion."""
     if is_public_setting(key):
         return _SPECS[key]
-    import difflib
-
     matches = difflib.get_close_matches(key, filter(is_public_setting, _SPECS), n=1)
     suggestion = f"did you mean '{matches[0]}'?" if matches else None
     if file_name:
@@ -365,8 +364,6 @@ def _find_spec(key: str, file_name: str = "") -> _SettingSpec:
 
 def _suggest_env_var(variable: str) -> str:
     """Return the known variable name closest to `variable`, or an empty string if none is close."""
-    import difflib
-
     known = [spec.env_var for spec in _SPECS.values()]
     if variable in known or _SERVICE_LINK_NAME.search(variable):
         return ""

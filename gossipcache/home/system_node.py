@@ -6,9 +6,13 @@ user's files seem to vanish.
 
 import os
 from pathlib import Path
+lazy import grp
+lazy import pwd
 
 from gossipcache.errors import NodeUnreachable, NotPermitted
 from gossipcache.home.directory import SYSTEM_SOCKET, Home
+lazy from gossipcache.home.autostart_block import find_autostart_obstacle
+lazy from gossipcache.home.identity import is_member
 
 SYSTEM_UNIT_LINK = Path("/etc/systemd/system/multi-user.target.wants/gossipcache.service")
 """Exists while the system-wide node is enabled, even if it is stopped or has yet to start."""
@@ -29,8 +33,6 @@ def check_system_node_not_hidden(home: Home, action: str) -> None:
 
     A member is exempt, because its user has chosen to run it.
     """
-    from gossipcache.home.identity import is_member  # Most commands do not need it.
-
     if has_system_node(home) and not is_member(home):
         raise NotPermitted(
             f"cannot {action}: this machine has a system-wide node, which a private one would hide",
@@ -40,8 +42,6 @@ def check_system_node_not_hidden(home: Home, action: str) -> None:
 
 def explain_missing_node(home: Home) -> NodeUnreachable:
     """Return the error for a command that finds no node, with the cause if we know it."""
-    from gossipcache.home.autostart_block import find_autostart_obstacle
-
     if not has_system_node(home):
         message = f"no node is running in {home.path}"
         obstacle = find_autostart_obstacle(home)
@@ -60,9 +60,6 @@ def explain_missing_node(home: Home) -> NodeUnreachable:
 
 
 def _explain_how_to_get_access() -> str:
-    import grp
-    import pwd
-
     try:
         group, user = grp.getgrgid(os.lstat(SYSTEM_SOCKET).st_gid), pwd.getpwuid(os.geteuid())
     except OSError, KeyError:  # The user or the group has no name.

@@ -1,9 +1,7 @@
 """Exponential backoff with jitter, for everything that retries at growing intervals."""
 
-from typing import TYPE_CHECKING, NamedTuple
-
-if TYPE_CHECKING:
-    from random import Random
+from typing import NamedTuple
+lazy from random import Random
 
 _MAX_DOUBLINGS = 64
 """More than any backoff needs to reach its longest delay. A float overflows after 1023."""

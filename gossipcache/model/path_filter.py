@@ -8,6 +8,7 @@ from itertools import accumulate
 from pathlib import PurePath
 
 from msgspec import Struct
+lazy from pathspec.patterns.gitignore.spec import GitIgnoreSpecPattern
 
 from gossipcache.model.base_errors import UsageError
 
@@ -197,8 +198,6 @@ def _compile_lines(lines: tuple[str, ...]) -> list[tuple[re.Pattern[str], bool]]
 
 def _compile_line(line: str) -> tuple[re.Pattern[str], bool]:
     """Return a regular expression for marked paths, and False if `line` starts with `!`."""
-    from pathspec.patterns.gitignore.spec import GitIgnoreSpecPattern  # Slow to import.
-
     glob = re.sub(r"(\\.)| +$", r"\1", line)  # Trailing spaces count only if they are escaped.
     mark = _DIRECTORY_MARK if glob.endswith("/") else _ANY_MARK
     glob = glob.removesuffix("/")

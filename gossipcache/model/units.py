@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Mapping, Sequence
+lazy from datetime import UTC, datetime
 
 from gossipcache.model.base_errors import UsageError
 
@@ -150,8 +151,6 @@ def format_age(seconds: float) -> str:
 
 def format_time(timestamp: float, now: float) -> str:
     """Format a Unix timestamp as local time, including the date unless it is today."""
-    from datetime import datetime  # Imported lazily because few commands need it.
-
     then, today = (
         datetime.fromtimestamp(clamp_timestamp(timestamp)),
         datetime.fromtimestamp(now).date(),
@@ -161,8 +160,6 @@ def format_time(timestamp: float, now: float) -> str:
 
 def format_utc(timestamp: float) -> str:
     """Format a Unix timestamp as UTC, such as `2026-01-31 12:03:00Z`."""
-    from datetime import UTC, datetime
-
     return f"{datetime.fromtimestamp(clamp_timestamp(timestamp), UTC):%Y-%m-%d %H:%M:%SZ}"
 
 

@@ -2,14 +2,10 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
 from gossipcache.errors import IntegrityError
 from gossipcache.system.filesystem import DiskFile
-
-if TYPE_CHECKING:
-    # This module imports Trio, which `gossipcache export` does not need.
-    from gossipcache.system.env import SerialWorker
+lazy from gossipcache.system.env import SerialWorker
 
 CHUNK_BYTES = 2**20
 LARGE_CHUNK_BYTES = 4 * 2**20

@@ -11,6 +11,9 @@ the planes in order. Zstandard is imported on first use, because a fast link nev
 import math
 import time
 from collections import deque
+lazy from compression import zstd
+
+lazy from gossipcache.system.zstandard import compress_planes, decompress_frame
 
 MIN_BLOCK_BYTES = 4096
 MAX_USEFUL_RATIO = 0.95
@@ -47,8 +50,6 @@ def expand_block(body: bytes | bytearray | memoryview, max_bytes: int) -> bytes 
     Raises `ValueError` if `body` is damaged, or expands to more than `max_bytes`. There is no
     checksum, so the caller must still verify the content.
     """
-    from gossipcache.system.zstandard import decompress_frame
-
     if not body or body[0] not in (1, _PLANE_COUNT):
         raise ValueError("invalid number of planes")
     content = decompress_frame(memoryview(body)[1:], max_bytes)
@@ -65,10 +66,6 @@ def _take_sample(data: memoryview) -> bytes:
 
 
 def _compress(data: bytes | bytearray | memoryview, plane_count: int) -> bytes:
-    from compression import zstd
-
-    from gossipcache.system.zstandard import compress_planes
-
     if plane_count == 1:
         frame = zstd.compress(data, level=1)
     else:

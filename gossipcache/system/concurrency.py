@@ -12,7 +12,7 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import trio
 
@@ -26,9 +26,7 @@ from gossipcache.errors import (
 )
 from gossipcache.model.backoff import Backoff
 from gossipcache.system.bug_report import convert_exception
-
-if TYPE_CHECKING:  # Clients use this module too, and must not load `prometheus_client`.
-    from gossipcache.system.metrics import Metrics
+lazy from gossipcache.system.metrics import Metrics
 
 RESTART_BACKOFF = Backoff(first_s=1.0, longest_s=60.0)
 _log = logging.getLogger(__name__)

@@ -49,7 +49,7 @@ def test_unexpected_exception_is_a_bug_only_when_builds_match(
     run: RunCli, daemon: EmbeddedDaemon, monkeypatch: pytest.MonkeyPatch, is_outdated: bool
 ) -> None:
     monkeypatch.setattr(StatRequest, "to_parameters", Mock(side_effect=AssertionError))
-    monkeypatch.setattr("gossipcache.home.node_lock.is_outdated", lambda _home: is_outdated)
+    monkeypatch.setattr("gossipcache.cli.app.is_outdated", lambda _home: is_outdated)
     expected = UnsupportedVersion if is_outdated else InternalError
     assert run("--json", "stat", "model").error["code"] == expected.code
 

@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from contextvars import copy_context
 from itertools import takewhile
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -36,9 +35,10 @@ from gossipcache.requests import (
     ImportRequest,
 )
 from gossipcache.system.thread_call import ThreadCall
-
-if TYPE_CHECKING:
-    from gossipcache.system.filesystem import Disk
+lazy from gossipcache.files.batch import SmallFile, write_small_files
+lazy from gossipcache.files.output_options import FileAttributes, OutputOptions
+lazy from gossipcache.system.disk import OsDisk
+lazy from gossipcache.system.filesystem import Disk
 
 MAX_BATCH_BYTES = 16 * 2**20
 MAX_CONCURRENT_REQUESTS = 4
@@ -101,8 +101,6 @@ def export_small_files(
 
     `token` names the temporary files.
     """
-    from gossipcache.system.disk import OsDisk
-
     indexes = (
         index
         for index, request in enumerate(requests)
@@ -136,9 +134,6 @@ def write_small_outputs(
     token: str,
 ) -> dict[int, ExportResult | GossipcacheError]:
     """Write the content that was fetched for each index of `requests`, and return the outcomes."""
-    from gossipcache.files.batch import SmallFile, write_small_files
-    from gossipcache.files.output_options import FileAttributes, OutputOptions
-
     targets = {}
     for index, (data, result) in fetched.items():
         request = requests[index]

@@ -4,6 +4,7 @@ from collections.abc import Iterable
 
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
+lazy from blake3 import blake3
 
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import QuorumLost, TimedOut, UsageError
@@ -33,8 +34,6 @@ class Folder(Struct, frozen=True):
 
     def compute_digest(self) -> str:
         """Return a hash of the names and the digests of the entries."""
-        from blake3 import blake3  # Slow to import.
-
         versions = [(entry.name, entry.digest) for entry in self.entries]
         return f"folder:{blake3(msgpack.encode(versions)).hexdigest()}"
 

@@ -22,6 +22,7 @@ from gossipcache.model.results import (
     TransferInfo,
 )
 from gossipcache.protocol.builds import find_incompatible_members, find_other_builds
+lazy from gossipcache.system.build import compute_build_id, format_build
 
 STATUS_TIMEOUT_S = 5.0
 MAX_POLLED_MACHINES = 32
@@ -73,8 +74,6 @@ def _get_cache_sizes(overview: ClusterOverview) -> dict[str, CacheSize]:
 
 def find_outdated_node(client: ControlClient, node: NodeStatus) -> ErrorReport | None:
     """Return a problem if the local node runs other code than this process."""
-    from gossipcache.system.build import compute_build_id, format_build  # BLAKE3 is slow to import.
-
     if node.build == compute_build_id():
         return None
     message = (

@@ -49,6 +49,10 @@ from gossipcache.model.results import ImportResult, Progress, ProgressCallback
 from gossipcache.requests import ClaimRequest, ImportRequest, StatRequest, TaskQuery
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.paths import is_dir
+lazy from gossipcache.files.materialize import ContentFile, stage_file
+lazy from gossipcache.files.output_options import FileAttributes, OutputOptions
+lazy from gossipcache.files.scan import scan_tree
+lazy from gossipcache.files.tree_update import TreeUpdate
 
 MAX_ATTEMPTS = 3
 MAX_STALL_S = 120.0
@@ -290,11 +294,6 @@ def _write_to_stream(output: Path, file: BinaryIO) -> None:
 
 def _merge_directory(source: Path, target: Path) -> None:
     """Add the entries of `source`, which is on the same disk, to the existing `target`."""
-    from gossipcache.files.materialize import ContentFile, stage_file
-    from gossipcache.files.output_options import FileAttributes, OutputOptions
-    from gossipcache.files.scan import scan_tree
-    from gossipcache.files.tree_update import TreeUpdate
-
     disk, options = OsDisk(), OutputOptions(get_umask(), overwrite=True)
     tree, token = scan_tree(disk, source, follow_links=False), os.urandom(8).hex()
     listing = tree.draft_listing

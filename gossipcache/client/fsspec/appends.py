@@ -6,9 +6,9 @@ import time
 from collections.abc import Callable
 from contextlib import closing
 from tempfile import SpooledTemporaryFile
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
+lazy from _typeshed import ReadableBuffer
 
 from gossipcache.client.commands.export.fetching import get_scratch_directory
 from gossipcache.client.fsspec.errors import make_member_error
@@ -18,9 +18,6 @@ from gossipcache.errors import Conflict, EntryNotFound
 from gossipcache.model.results import FetchResult, ImportResult, StatResult
 from gossipcache.requests import ContentRequest, FetchRequest, ImportRequest, StatRequest, TaskQuery
 from gossipcache.system.paths import make_os_error
-
-if TYPE_CHECKING:
-    from _typeshed import ReadableBuffer
 
 MAX_ATTEMPTS = 1000
 """An attempt fails only if that of another writer succeeds, so the writers together advance."""

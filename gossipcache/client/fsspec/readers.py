@@ -6,10 +6,11 @@ written in Python, and fetch blocks of a fixed size from whichever version is cu
 
 import io
 from functools import partial
-from typing import TYPE_CHECKING, Any, SupportsIndex
+from typing import Any, SupportsIndex
 
 from fsspec.caching import BaseCache, MMapCache
 from fsspec.spec import AbstractBufferedFile, AbstractFileSystem
+lazy from _typeshed import WriteableBuffer
 
 from gossipcache.client.fsspec.errors import translate_errors
 from gossipcache.client.fsspec.listing import FileInfo
@@ -17,9 +18,6 @@ from gossipcache.client.fsspec.mixed_reads import FooterCheckingReader, ParquetF
 from gossipcache.client.fsspec.paths import join_tag, split_tag
 from gossipcache.client.fsspec.shared_position import SharedPosition
 from gossipcache.client.library.file import READ_BUFFER_BYTES, EntryFile
-
-if TYPE_CHECKING:
-    from _typeshed import WriteableBuffer
 
 
 class CacheableFile(EntryFile):

@@ -6,10 +6,11 @@ import io
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import finalize, ref
 
 from fsspec.spec import AbstractFileSystem
+lazy from _typeshed import ReadableBuffer
 
 from gossipcache.client.fsspec.appends import Append, find_appendable
 from gossipcache.client.fsspec.dropped_files import DropWatch, settle_dropped
@@ -28,9 +29,6 @@ from gossipcache.errors import (
 )
 from gossipcache.model.results import ImportResult
 from gossipcache.requests import TaskQuery
-
-if TYPE_CHECKING:
-    from _typeshed import ReadableBuffer
 
 
 class CompressedWriter(io.BufferedIOBase):

@@ -5,16 +5,16 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import PurePath
-from typing import IO, TYPE_CHECKING, Any, Union
+from typing import IO, Any, Union
+lazy from pickle import PickleBuffer
+
+lazy from _typeshed import ReadableBuffer
 
 from gossipcache.client.commands.export.command import build_export_request
 from gossipcache.client.commands.import_.sources import check_unique_names, choose_name
 from gossipcache.errors import UsageError, WrongType
 from gossipcache.home.directory import absolute_path
 from gossipcache.requests import ExportRequest, ImportRequest, TaskQuery
-
-if TYPE_CHECKING:
-    from _typeshed import ReadableBuffer
 
 AnyPath = str | os.PathLike[str]
 AnyContent = Union["ReadableBuffer", IO[bytes], Iterable["ReadableBuffer"]]
@@ -101,8 +101,6 @@ def _as_byte_view(value: object) -> memoryview | None:
         return memoryview(view.tobytes())
     with suppress(TypeError, ValueError):
         return view.cast("B")
-    from pickle import PickleBuffer  # Unlike `cast`, it handles every item format.
-
     # Wrap `value`, not `view`: CPython can crash collecting an exported memoryview in a cycle.
     return PickleBuffer(value).raw()  # type: ignore[arg-type]
 

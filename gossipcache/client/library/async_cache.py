@@ -26,7 +26,6 @@ from contextvars import ContextVar
 from functools import partial, wraps
 from pathlib import Path, PurePath
 from typing import (
-    TYPE_CHECKING,
     Any,
     AnyStr,
     Concatenate,
@@ -45,6 +44,7 @@ from anyio import (
     to_thread,
 )
 from anyio.lowlevel import RunVar
+lazy from _typeshed import ReadableBuffer
 
 from gossipcache.client.commands.once import FileSlots
 from gossipcache.client.library.arguments import AnyPath, require_byte_view
@@ -60,10 +60,6 @@ from gossipcache.model.results import (
     ProgressCallback,
 )
 from gossipcache.requests import TaskQuery, Version
-
-if TYPE_CHECKING:
-    from _typeshed import ReadableBuffer
-
 
 MAX_CONCURRENT_CALLS = 1000
 """Each call takes a thread and a connection. A node accepts slightly more connections."""

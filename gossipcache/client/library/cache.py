@@ -8,7 +8,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path, PurePath, PurePosixPath
-from typing import TYPE_CHECKING, Any, Literal, overload
+from typing import Any, Literal, overload
+lazy from typing import Self
 
 from msgspec.structs import replace
 
@@ -111,9 +112,8 @@ from gossipcache.requests import (
     Version,
 )
 from gossipcache.system.filesystem import ROOT_UID
-
-if TYPE_CHECKING:
-    from typing import Self
+lazy from gossipcache.client.commands.remote_export.command import RemoteExport
+lazy from gossipcache.client.commands.spread.command import import_spread
 
 _OPEN_MODES = ("rb", "wb", "xb", "r", "w", "x", "rt", "wt", "xt")
 
@@ -279,8 +279,6 @@ class Cache:
         client = self._start_call(timeout_s)
         if not spread:
             return import_path(client, request, progress, path_filter)
-        from gossipcache.client.commands.spread.command import import_spread  # It is slow to load.
-
         return import_spread(client, request, progress, path_filter)
 
     def import_bytes(
@@ -946,8 +944,6 @@ class Cache:
             if hosts is None:
                 request = build_export_request(found, target, **options)
                 return export(connect(), request, progress)
-            from gossipcache.client.commands.remote_export.command import RemoteExport
-
             target = os.fspath(path)  # Each host expands `~` for itself.
             request = ExportRequest(found, PurePath(target), **options)
             remote = RemoteExport(connect(), request, target, hosts, may_start_node=self._start)

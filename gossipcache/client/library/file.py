@@ -10,10 +10,11 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 from weakref import finalize
 
 from msgspec.structs import replace
+lazy from _typeshed import ReadableBuffer, WriteableBuffer
 
 from gossipcache.client.commands.import_.source_modes import add_mask
 from gossipcache.client.library.arguments import require_byte_view
@@ -27,11 +28,7 @@ from gossipcache.model.modes import derive_mask
 from gossipcache.model.results import ContentResult, ImportResult
 from gossipcache.model.timeouts import LOCATION_LIFETIME_S
 from gossipcache.requests import ContentRequest, ImportRequest, LocationRequest
-
-if TYPE_CHECKING:
-    from _typeshed import ReadableBuffer, WriteableBuffer
-
-    from gossipcache.client.library.stored_file import StoredFile
+lazy from gossipcache.client.library.stored_file import StoredFile
 
 READ_BUFFER_BYTES = 128 * 1024
 MIN_READAHEAD_BYTES = 256 * 1024
@@ -230,8 +227,6 @@ class EntryFile(io.RawIOBase):
         return is_at_end and len(self._window) >= READ_BUFFER_BYTES
 
     def _locate(self) -> StoredFile | None:
-        from gossipcache.client.library.stored_file import StoredFile  # It takes long to import.
-
         try:
             request = LocationRequest(self._request.task, self._request.path)
             return StoredFile(self._find_node().send(request))

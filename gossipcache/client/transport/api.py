@@ -11,7 +11,7 @@ from contextlib import closing, contextmanager
 from copy import copy
 from threading import Event
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import quote, urlencode
 
 import msgspec
@@ -78,9 +78,7 @@ from gossipcache.requests import (
     TaskQuery,
     WatchRequest,
 )
-
-if TYPE_CHECKING:
-    from gossipcache.client.transport.http import Part
+lazy from gossipcache.client.transport.http import Part
 
 Fields = Mapping[str, object]
 

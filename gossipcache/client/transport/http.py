@@ -12,10 +12,10 @@ import select
 import socket
 import stat
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Buffer, Mapping, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 from weakref import finalize
 
 from gossipcache.client.transport.caller_errors import raise_if_callers
@@ -42,10 +42,7 @@ from gossipcache.system.fd_passing import (
 )
 from gossipcache.system.fork_safety import close_in_forked_children, fork_lock
 
-if TYPE_CHECKING:
-    from _typeshed import ReadableBuffer, WriteableBuffer
-
-    type Part = ReadableBuffer | PipeChunk
+type Part = Buffer | PipeChunk
 
 MAX_LINE_BYTES = 16 * 2**20
 MAX_HEAD_LINE_BYTES = 64 * 1024
@@ -361,7 +358,7 @@ class _SocketStream(io.RawIOBase):
     def readable(self) -> bool:
         return True
 
-    def readinto(self, buffer: WriteableBuffer) -> int:
+    def readinto(self, buffer: Buffer) -> int:
         self._wait_for(select.POLLIN)
         flags = socket.MSG_CMSG_CLOEXEC
         ancillary_bytes = measure_ancillary_bytes(MAX_FDS)
@@ -369,7 +366,7 @@ class _SocketStream(io.RawIOBase):
         self._fds += unpack_fds(ancillary)
         return count
 
-    def send_all(self, data: ReadableBuffer, fds: Sequence[int] = ()) -> None:
+    def send_all(self, data: Buffer, fds: Sequence[int] = ()) -> None:
         """Send the bytes in `data`, with the descriptors `fds` attached to the first."""
         ancillary = pack_fds(*fds) if fds else []
         sent = 0

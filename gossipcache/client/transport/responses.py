@@ -3,7 +3,6 @@
 import json
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -32,10 +31,7 @@ from gossipcache.requests import (
     ImportRequest,
     Request,
 )
-
-if TYPE_CHECKING:
-    from gossipcache.client.transport.http import Part
-
+lazy from gossipcache.client.transport.http import Part
 
 COPY_BUFFER_BYTES = 1024 * 1024
 

@@ -2,11 +2,10 @@
 
 from collections.abc import Callable
 from contextvars import ContextVar
+lazy import logging
 
 
 def _log_warning(message: str) -> None:
-    import logging  # The command line has its own handler, and must start quickly.
-
     logging.getLogger("gossipcache").warning("%s", message)
 
 

@@ -4,11 +4,12 @@ import math
 import re
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
-from typing import TYPE_CHECKING, Annotated, get_args
+from typing import Annotated, get_args
 from urllib.parse import quote
 
 import msgspec
 import trio
+lazy import httpx2
 
 from gossipcache.errors import GossipcacheError, NotFound, NotPermitted, RateLimited
 from gossipcache.gateway.huggingface.commits import (
@@ -31,9 +32,6 @@ from gossipcache.httpd.exchange import parse_uint
 from gossipcache.model.fields import JsonObject
 from gossipcache.model.ids import is_hex_digest
 from gossipcache.system.text import extract_value
-
-if TYPE_CHECKING:
-    import httpx2
 
 UPSTREAM_PAGE_SIZE = 1000
 """The number of entries in each page of the Hub's listings."""

@@ -7,15 +7,12 @@ has changed anything.
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import trio
+lazy import httpx2
 
 from gossipcache.errors import UsageError
 from gossipcache.system.text import read_typed_text
-
-if TYPE_CHECKING:
-    import httpx2
 
 REFUSAL_STATUSES = frozenset((400, 401, 403))
 

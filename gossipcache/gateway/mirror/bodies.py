@@ -2,12 +2,9 @@
 
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
-from typing import TYPE_CHECKING
 
 import trio
-
-if TYPE_CHECKING:
-    import httpx2
+lazy import httpx2
 
 READ_TIMEOUT_S = 30.0
 MIN_BYTES_PER_READ_TIMEOUT = 32 * 1024
@@ -20,8 +17,6 @@ ERROR_BODY_TIMEOUT_S = 2.0
 
 async def read_error_body(response: httpx2.Response) -> bytes:
     """Close a response, and return as much of its body as arrives promptly."""
-    import httpx2
-
     body = b""
     async with aclosing(response), aclosing(response.aiter_raw()) as parts:
         # The status is what counts, so a broken body is no error of its own.
@@ -35,8 +30,6 @@ async def read_error_body(response: httpx2.Response) -> bytes:
 
 async def iter_body(response: httpx2.Response) -> AsyncGenerator[bytes]:
     """Yield a body in chunks, because each costs a thread switch. Time out if it trickles."""
-    import httpx2
-
     pending: list[bytes] = []
     size_bytes, flush_at = 0, 0.0
     recent_bytes, waited_s, waiting_since = 0, 0.0, trio.current_time()

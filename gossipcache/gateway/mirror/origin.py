@@ -9,11 +9,12 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
 from contextlib import aclosing, asynccontextmanager, contextmanager
 from types import MappingProxyType
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 from urllib.parse import unquote, urlsplit
 
 import msgspec
 import trio
+lazy import httpx2
 
 from gossipcache.errors import GossipcacheError, NodeUnreachable, RateLimited, UsageError
 from gossipcache.gateway.mirror.auth import ANONYMOUS, OriginAuth
@@ -26,9 +27,6 @@ from gossipcache.gateway.mirror.bodies import (
 from gossipcache.gateway.mirror.redirects import check_redirect
 from gossipcache.httpd.exchange import decode_json, parse_uint
 from gossipcache.model.backoff import Backoff
-
-if TYPE_CHECKING:
-    import httpx2
 
 CONNECT_TIMEOUT_S = 10.0
 REQUEST_TIMEOUT_S = 120.0
@@ -72,8 +70,6 @@ class OriginClient(ABC):
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Keep the pool open until cancelled. Raises `UsageError` if it cannot be created."""
-        import httpx2  # Slow to import, and only a node with a mirror needs it.
-
         try:
             self._client = httpx2.AsyncClient(
                 timeout=httpx2.Timeout(READ_TIMEOUT_S, connect=CONNECT_TIMEOUT_S),
@@ -172,8 +168,6 @@ class OriginClient(ABC):
         stay_on_origin: bool = False,
     ) -> AsyncIterator[tuple[httpx2.Response, bytes]]:
         """Provide the last response, whatever its status, and its body if it is an error."""
-        import httpx2
-
         try:
             first = url = httpx2.URL(self.address).join(path)
             for _ in range(MAX_REDIRECTS):
@@ -204,8 +198,6 @@ class OriginClient(ABC):
         content: bytes,
     ) -> tuple[httpx2.Response, bytes]:
         """Send a request, and repeat it if a refusal leads to other credentials."""
-        import httpx2
-
         assert self._client is not None, "the gateway is not running"
         renewals = 0
         while True:
@@ -261,8 +253,6 @@ class OriginClient(ABC):
 
         `on_page` sees each page before the next is requested, and may raise an error to stop.
         """
-        import httpx2
-
         pages, size_bytes, started_at = [], 0, trio.current_time()
         while True:
             with self._limit_duration(started_at):
@@ -302,8 +292,6 @@ class OriginClient(ABC):
         A failure to connect is not retried until some data has arrived, because another node may
         have better connectivity. Neither is a rate limit, which the client should learn of.
         """
-        import httpx2
-
         offset, attempts, etag = start, 0, headers.get("if-match")
         while True:
             before = offset
@@ -382,8 +370,6 @@ class OriginClient(ABC):
 
     def _translate_connection_error(self, error: Exception) -> NodeUnreachable:
         """Convert an httpx2 exception to `NodeUnreachable`, reporting the underlying cause."""
-        import httpx2
-
         cause: BaseException = error
         while not str(cause) and cause.__context__ is not None:
             cause = cause.__context__

@@ -2,14 +2,11 @@
 
 import socket
 from ipaddress import IPv4Address, IPv6Address, IPv6Network, ip_address
-from typing import TYPE_CHECKING
 
 import trio
+lazy import httpx2
 
 from gossipcache.errors import NotPermitted
-
-if TYPE_CHECKING:
-    import httpx2
 
 _NAT64_NETWORK = IPv6Network("64:ff9b::/96")
 

@@ -7,19 +7,17 @@ project.
 import math
 import re
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 from urllib.parse import urlencode
 
 import msgspec
 import trio
+lazy import httpx2
 
 from gossipcache.errors import NotFound
 from gossipcache.gateway.mirror.auth import ANONYMOUS, OriginAuth, read_credentials_file
 from gossipcache.gateway.mirror.origin import OriginClient
 from gossipcache.gateway.oci.logins import NO_LOGIN, Login, find_login
-
-if TYPE_CHECKING:
-    import httpx2
 
 DEFAULT_TOKEN_LIFETIME_S = 60.0
 """The specification's, for a token without `expires_in`."""

@@ -4,10 +4,11 @@ import hashlib
 import math
 import re
 from functools import partial
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 import msgspec
 from cachetools import LRUCache
+lazy import httpx2
 
 from gossipcache.errors import (
     GossipcacheError,
@@ -27,9 +28,6 @@ from gossipcache.gateway.oci.logins import DOCKER_HUB
 from gossipcache.httpd.exchange import Exchange, decode_json, parse_uint
 from gossipcache.model.fields import JsonObject
 from gossipcache.protocol.index import compute_sha256_cid
-
-if TYPE_CHECKING:
-    import httpx2
 
 DOCKER_HUB_ADDRESS = "https://registry-1.docker.io"
 MAX_CACHED_TOKENS = 1024

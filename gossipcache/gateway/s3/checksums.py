@@ -9,6 +9,9 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
+# awscrt has these too, but boto3 changes its behaviour when it finds that package.
+import anycrc
+
 from gossipcache.errors import IntegrityError, UsageError
 from gossipcache.gateway.hashing import Hasher
 from gossipcache.model.ids import is_hex_digest
@@ -21,9 +24,6 @@ class _Crc:
     """A CRC calculator with a `hashlib`-style interface."""
 
     def __init__(self, model: str, size_bytes: int) -> None:
-        # awscrt has these too, but boto3 changes its behaviour when it finds that package.
-        import anycrc  # Only S3 checksums need this extension module.
-
         self._model = anycrc.Model(model)
         self._size_bytes = size_bytes
         self._value: int = self._model.calc(b"")

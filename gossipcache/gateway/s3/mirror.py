@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from contextlib import suppress
 from email.utils import parsedate_to_datetime
 from functools import partial
-from typing import TYPE_CHECKING
 from urllib.parse import quote, unquote_plus, urlencode
 
 import msgspec
 import trio
 from cachetools import LRUCache, TTLCache
+lazy import httpx2
 
 from gossipcache.errors import (
     GossipcacheError,
@@ -42,9 +42,6 @@ from gossipcache.gateway.s3.request import S3Request
 from gossipcache.gateway.s3.responses import XML_HEADER, send_document
 from gossipcache.gateway.s3.signer import BucketSigner, parse_error
 from gossipcache.httpd.exchange import decode_json, parse_uint
-
-if TYPE_CHECKING:
-    import httpx2
 
 MAX_FRESH_VERSIONS = 16_384
 MAX_LISTED_ETAGS = 100_000

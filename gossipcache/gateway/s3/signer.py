@@ -5,18 +5,20 @@ import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import trio
+lazy import botocore.session
+lazy import httpx2
+lazy from botocore.auth import S3SigV4Auth
+lazy from botocore.awsrequest import AWSRequest
+lazy from botocore.credentials import Credentials, ReadOnlyCredentials
+lazy from botocore.exceptions import BotoCoreError, ClientError
 
 from gossipcache.errors import NodeUnreachable
 from gossipcache.gateway.mirror.auth import REFUSAL_STATUSES, OriginAuth
 from gossipcache.gateway.s3.documents import parse_records
 from gossipcache.gateway.s3.operations import S3Error
-
-if TYPE_CHECKING:
-    import httpx2
-    from botocore.credentials import Credentials, ReadOnlyCredentials
 
 _REGION_SOURCES = ("region", ["AWS_REGION", "AWS_DEFAULT_REGION"], "us-east-1", None)
 """The key in ~/.aws/config, the variables and the default. botocore alone ignores AWS_REGION."""
@@ -29,9 +31,9 @@ _AWS_HOST_PATTERN = re.compile(
 class _Profile(NamedTuple):
     """The result of one search of the node's AWS configuration."""
 
-    credentials: Credentials | None
+    credentials: "Credentials | None"
     """botocore refreshes those that have an expiry."""
-    initial_keys: ReadOnlyCredentials | None
+    initial_keys: "ReadOnlyCredentials | None"
     region: str
 
 
@@ -42,8 +44,6 @@ class BucketSigner(OriginAuth):
     max_renewals = 2  # The credentials and the region may both be wrong.
 
     def __init__(self, address: str) -> None:
-        import botocore.session  # Optional, and slow to import.
-
         super().__init__()
         self._address = address
         self._create_session = partial(botocore.session.Session, {"region": _REGION_SOURCES})
@@ -105,8 +105,6 @@ class BucketSigner(OriginAuth):
         self, call: Callable[[], T], limiter: trio.CapacityLimiter | None = None
     ) -> T:
         """Make a call in a thread, because finding or refreshing credentials uses the network."""
-        from botocore.exceptions import BotoCoreError, ClientError
-
         try:
             return await trio.to_thread.run_sync(call, abandon_on_cancel=True, limiter=limiter)
         # botocore raises the built-in ones for a missing file, invalid JSON and a past expiry.
@@ -128,9 +126,6 @@ def parse_error(body: bytes) -> dict[str, str]:
 
 
 def _sign(request: httpx2.Request, credentials: Credentials, region: str) -> dict[str, str]:
-    from botocore.auth import S3SigV4Auth
-    from botocore.awsrequest import AWSRequest
-
     # S3 requires only these. A front end may rewrite others, as Google's does with Accept-Encoding.
     headers = {
         name: text

@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
 from itertools import count
-from typing import TYPE_CHECKING
 
 import trio
 from msgspec.structs import replace
@@ -37,9 +36,7 @@ from gossipcache.ssh.messages.send import (
     Reusable,
     Start,
 )
-
-if TYPE_CHECKING:
-    from gossipcache.sending.sender.cluster import TemporaryCluster
+lazy from gossipcache.sending.sender.cluster import TemporaryCluster, run_temporary_cluster
 
 CHANGE_POLL_INTERVAL_S = 0.5
 MIN_DISTANT_RTT_S = 0.02
@@ -207,8 +204,6 @@ class LocalFeeder:
         async def run_cluster(task_status: trio.TaskStatus[None]) -> None:
             # The import takes most of a second, during which we must keep sending heartbeats.
             await trio.to_thread.run_sync(import_module, "gossipcache.sending.sender.cluster")
-            from gossipcache.sending.sender.cluster import run_temporary_cluster
-
             port = self.reserved_port.getsockname()[1]
             self.reserved_port.close()
             async with run_temporary_cluster(port, self.options) as self._cluster:

@@ -24,6 +24,9 @@ from gossipcache.ssh.messages.send import CompareOptions, Report, Scan
 from gossipcache.ssh.reconnector import Reconnector
 from gossipcache.system.filesystem import list_top_names
 from gossipcache.system.signals import run_interruptibly
+lazy from gossipcache.sending.sender.feeder import open_feeder
+lazy from gossipcache.sending.sender.remote_source import open_remote_feeder
+lazy from gossipcache.sending.sender.source import Source
 
 
 class SendOutcome(NamedTuple):
@@ -61,9 +64,6 @@ class SendRun:
 
     def from_here(self, reserved_port: socket.socket) -> SendOutcome:
         """Send a source that is on this machine."""
-        from gossipcache.sending.sender.feeder import open_feeder
-        from gossipcache.sending.sender.source import Source
-
         source = Source(list(map(os.fsdecode, self.scan.paths)), self.scan)
         for warning in source.tree.list_warnings():
             self.warn(warning)
@@ -86,7 +86,6 @@ class SendRun:
 
     async def _follow_source(self, name: str) -> SendOutcome:
         """Broadcast from a host. After an outage, scan it again for the unfinished hosts."""
-        from gossipcache.sending.sender.remote_source import open_remote_feeder
 
         def report(status: HostStatus) -> None:
             fed = (host for host in self._hosts if host.status.state != "installing")

@@ -2,7 +2,6 @@
 
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from gossipcache.errors import GossipcacheError
 from gossipcache.model.ids import BlobId
@@ -10,9 +9,7 @@ from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.store import Store
-
-if TYPE_CHECKING:
-    from gossipcache.transfer.patch.decoder import PatchChain
+lazy from gossipcache.transfer.patch.decoder import PatchChain
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +51,4 @@ def open_chain(store: Store, signed: SignedManifest, files: ExitStack) -> PatchC
         base, patches = open_blob(route.base), [open_blob(item.blob_id) for item in route.patches]
     except GossipcacheError, OSError:
         return None
-    from gossipcache.transfer.patch.decoder import PatchChain
-
     return PatchChain(base, patches, signed.manifest.blob)

@@ -10,7 +10,8 @@ import time
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path, PurePath
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy import tempfile
 
 from msgspec.structs import replace
 
@@ -41,9 +42,17 @@ from gossipcache.home.host import get_umask
 from gossipcache.model.results import ExportResult, ProgressCallback, ResolveResult
 from gossipcache.requests import ExportRequest, TaskQuery
 from gossipcache.system.paths import find_status, is_dir, is_present
-
-if TYPE_CHECKING:
-    from gossipcache.client.commands.export.output_identity import OutputIdentity
+lazy from gossipcache.client.commands.export.output_cache import OutputStatCache
+lazy from gossipcache.client.commands.export.output_identity import OutputIdentity, OutputReplaced
+lazy from gossipcache.client.commands.export.streams import export_in_place, export_to_stream
+lazy from gossipcache.client.commands.export.turns import take_turn
+lazy from gossipcache.client.commands.export.update import OutputUpdate
+lazy from gossipcache.files.atomic_write import check_not_directory
+lazy from gossipcache.files.dir_handles import DirectoryMoved
+lazy from gossipcache.files.old_files import REMOVE_FIRST_HINT
+lazy from gossipcache.files.rename_transaction import make_file_exists_error
+lazy from gossipcache.home.user_home import check_spares_user_home
+lazy from gossipcache.system.disk import OsDisk
 
 MAX_OUTPUT_MOVES = 3
 """How often an export starts afresh because another process has moved its output."""
@@ -70,8 +79,6 @@ def export(
             _check_no_foreign_links(request.path)
             check_spares_home(request)
         if is_stream(target):
-            from gossipcache.client.commands.export.streams import export_to_stream
-
             result = export_to_stream(ExportCall(client, request, on_progress))
         else:
             path = PurePath(_make_output_path(target, delete=request.delete))
@@ -145,8 +152,6 @@ def _make_output_path(path: str, *, delete: bool) -> str:
 def check_spares_home(request: ExportRequest) -> None:
     """Raise `UsageError` if `delete` would clear the user's home, which is `.` on a host."""
     if request.delete and not request.force:
-        from gossipcache.home.user_home import check_spares_user_home
-
         home = shlex.quote(os.path.expanduser("~/"))
         hint = f"export to {home} to write a directory inside your home, or omit `delete`"
         check_spares_user_home(request.path, hint)
@@ -157,8 +162,6 @@ def _check_no_foreign_links(path: PurePath) -> None:
 
     The check is repeated whenever the directory is opened for writing or deleting.
     """
-    from gossipcache.system.disk import OsDisk
-
     with suppress(OSError):  # The destination may be missing, or a file.
         OsDisk().open_dir(path, refuse_foreign_links=True).close()
 
@@ -166,9 +169,6 @@ def _check_no_foreign_links(path: PurePath) -> None:
 def _export_in_turn(
     client: ControlClient, request: ExportRequest, on_progress: ProgressCallback | None
 ) -> ExportResult:
-    from gossipcache.client.commands.export.output_identity import OutputIdentity
-    from gossipcache.client.commands.export.turns import take_turn
-
     with (
         closing(OutputIdentity(request.path)) as identity,
         take_turn(client, request, on_progress),
@@ -184,9 +184,6 @@ def _export_to_path(identity: OutputIdentity, call: ExportCall) -> ExportResult:
 
     Raises `OutputReplaced` rather than change the files that have taken its place.
     """
-    from gossipcache.client.commands.export.output_identity import OutputReplaced
-    from gossipcache.files.dir_handles import DirectoryMoved
-
     for _ in range(MAX_OUTPUT_MOVES):
         with suppress(DirectoryMoved):
             return _attempt_export(call)
@@ -210,8 +207,6 @@ def _attempt_export(call: ExportCall) -> ExportResult:
     path = request.path
     if request.create_parents and not is_present(path.parent, follow_symlinks=False):
         if request.dry_run:
-            import tempfile
-
             with tempfile.TemporaryDirectory() as empty:
                 elsewhere = replace(request, path=PurePath(empty, path.name))
                 result = _attempt_export(replace(call, request=elsewhere))
@@ -219,19 +214,13 @@ def _attempt_export(call: ExportCall) -> ExportResult:
         call.resolve()  # A mistyped name must not leave a directory behind.
         os.makedirs(path.parent, exist_ok=True)
     if request.overwrite and not request.dry_run and is_mounted_file(str(path)):
-        from gossipcache.client.commands.export.streams import export_in_place
-
         return export_in_place(call)
-    from gossipcache.client.commands.export.update import OutputUpdate
-
     facts = _gather_facts(call)
     try:
         return OutputUpdate(call, facts).run()
     except NoSpace as error:
         has_old_files = facts.has_files and facts.size is not None
         if has_old_files and not (request.remove_first or request.dry_run):
-            from gossipcache.files.old_files import REMOVE_FIRST_HINT
-
             advise_option(error, REMOVE_FIRST_HINT)
         raise
 
@@ -251,8 +240,6 @@ def _gather_facts(call: ExportCall) -> Facts:
     resolved = call.resolve()
     _check_existing_output(request, resolved)
     if resolved.kind == "file" and resolved.size >= MIN_COMPARED_BYTES:
-        from gossipcache.client.commands.export.output_cache import OutputStatCache
-
         stat_cache = OutputStatCache(call.client.home, request, is_tree=False)
         facts = replace(facts, is_known_file=stat_cache.has_blob(resolved.blob_id))
     is_selection = facts.is_selection or bool(resolved.path)
@@ -261,10 +248,6 @@ def _gather_facts(call: ExportCall) -> Facts:
 
 def _check_existing_output(request: ExportRequest, resolved: ResolveResult) -> None:
     """Raise `Conflict` if the type or the size of the output shows that it is wrong."""
-    from gossipcache.files.atomic_write import check_not_directory
-    from gossipcache.files.rename_transaction import make_file_exists_error
-    from gossipcache.system.disk import OsDisk
-
     path = request.path
     if resolved.kind == "file":
         check_not_directory(OsDisk(), path)

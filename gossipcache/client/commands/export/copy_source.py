@@ -9,7 +9,6 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from importlib import import_module
 from pathlib import Path, PurePath
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -31,9 +30,7 @@ from gossipcache.requests import ExportRequest
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.paths import is_dir
 from gossipcache.system.thread_call import ThreadCall
-
-if TYPE_CHECKING:
-    from gossipcache.files.materialize import ContentFile, OutputWriter
+lazy from gossipcache.files.materialize import ContentFile, OutputWriter
 
 
 class CopySource:
@@ -85,8 +82,6 @@ class CopySource:
 
 def describe_copy(request: ExportRequest, fetched: FetchedContent) -> OpenContent:
     """Describe a complete copy, which has whatever an output lacks. The simulator runs this too."""
-    from gossipcache.files.materialize import ContentFile
-
     result = fetched.result
 
     def write_missing(writer: OutputWriter, file: ContentFile) -> ExportResult:

@@ -24,7 +24,6 @@ import os
 import shlex
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import closing, suppress
-from typing import TYPE_CHECKING
 
 from gossipcache.errors import ABSENT_ERRNOS, UsageError, advise_option, from_os_error
 from gossipcache.files.reserved_names import is_reserved_name
@@ -37,10 +36,10 @@ from gossipcache.requests import ExportRequest
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.filesystem import decode_path
 from gossipcache.system.paths import is_dir, is_present, resolve_symlinks
-
-if TYPE_CHECKING:
-    from gossipcache.model.results import ResolveResult
-    from gossipcache.protocol.outline import Outline
+lazy from gossipcache.files.leftovers import Leftovers
+lazy from gossipcache.files.output_options import OutputOptions
+lazy from gossipcache.model.results import ResolveResult
+lazy from gossipcache.protocol.outline import Outline
 
 _COMMON_NAME_PREFIXES = (b".", b"README", b"LICENSE")
 """Even unrelated directories have such names in common."""
@@ -191,9 +190,6 @@ class DeleteGuard:
 
     def _select_deletable(self, paths: Iterable[bytes]) -> list[str]:
         """Return the paths at or below which `delete` would not spare everything."""
-        from gossipcache.files.leftovers import Leftovers
-        from gossipcache.files.output_options import OutputOptions
-
         deletable = []
         options = OutputOptions.from_request(self._request)
         for path in sorted(set(map(decode_path, paths))):

@@ -10,7 +10,7 @@ import stat
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import PurePath
-from typing import TYPE_CHECKING
+lazy import tempfile
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -22,10 +22,11 @@ from gossipcache.requests import (
     FetchRequest,
 )
 from gossipcache.system.paths import is_dir, make_os_error
-
-if TYPE_CHECKING:
-    from gossipcache.system.disk import OsFile
-    from gossipcache.system.filesystem import Disk, DiskFile
+lazy from gossipcache.files.atomic_write import StagedOutput, is_directory
+lazy from gossipcache.files.output_options import OutputOptions
+lazy from gossipcache.system.disk import OsFile
+lazy from gossipcache.system.filesystem import Disk, DiskFile
+lazy from gossipcache.system.segmented_file import SegmentedFile
 
 
 class FetchedContent(Struct, frozen=True):
@@ -37,7 +38,7 @@ class FetchedContent(Struct, frozen=True):
     """
 
     result: FetchResult
-    file: DiskFile
+    file: "DiskFile"
     is_scratch: bool
     wait_until_verified: Callable[[], None] = lambda: None
 
@@ -59,9 +60,6 @@ def fetch_content(
     # If the node has not filled `scratch` either, the kernel has dropped the descriptors.
     if scratch is not None and not fds and scratch.size() >= result.size:
         return FetchedContent(result, scratch, is_scratch=True, wait_until_verified=wait)
-
-    from gossipcache.system.disk import OsFile
-    from gossipcache.system.segmented_file import SegmentedFile
 
     output = call.request.path
     files = [stack.enter_context(closing(OsFile(fd, output))) for fd in fds]
@@ -128,9 +126,6 @@ def build_fetch_request_without_link(request: ExportRequest) -> FetchRequest:
 @contextmanager
 def open_scratch_file_near(disk: Disk, target: PurePath, token: str) -> Iterator[DiskFile]:
     """Provide a temporary file on the disk of `target`, for the node to download to."""
-    from gossipcache.files.atomic_write import StagedOutput, is_directory
-    from gossipcache.files.output_options import OutputOptions
-
     directory = target if is_directory(disk, target) else target.parent
     with (
         closing(StagedOutput(disk, directory, OutputOptions(), token=f"{token}-scratch")) as output,
@@ -142,10 +137,6 @@ def open_scratch_file_near(disk: Disk, target: PurePath, token: str) -> Iterator
 @contextmanager
 def open_scratch_file() -> Iterator[OsFile]:
     """Provide an anonymous temporary file for content that does not fit in the store."""
-    import tempfile
-
-    from gossipcache.system.disk import OsFile
-
     directory = get_scratch_directory()
     with (
         tempfile.TemporaryFile(dir=directory, buffering=0) as temporary,

@@ -11,6 +11,14 @@ from contextlib import suppress
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import UsageError
 from gossipcache.requests import MembersRequest, StatusRequest
+lazy from gossipcache.ssh.destinations import (
+    Destination,
+    expand_hosts,
+    get_machine_name,
+    parse_remote_path,
+    split_host_list,
+)
+lazy from gossipcache.ssh.known_hosts import read_known_hosts
 
 
 def check_not_member(
@@ -25,14 +33,6 @@ def check_not_member(
     """
     if not hosts and ":" not in target.partition("/")[0]:
         return
-    from gossipcache.ssh.destinations import (
-        Destination,
-        expand_hosts,
-        get_machine_name,
-        parse_remote_path,
-        split_host_list,
-    )
-
     remote = parse_remote_path(target) or Destination(target, "")
     named: list[str] = []
     with suppress(UsageError):  # Most paths are not valid as a host.
@@ -65,9 +65,6 @@ def _choose_login(host: str, logins: dict[str, str]) -> str:
 
 def _map_logins(client: ControlClient) -> dict[str, str]:
     """Return the host that ssh takes, for each name, address and alias of a member."""
-    from gossipcache.ssh.destinations import get_machine_name
-    from gossipcache.ssh.known_hosts import read_known_hosts
-
     known = read_known_hosts(client.home)
     aliases = {host.node_id_hex: alias for alias, host in known.items()}
     logins = {}

@@ -7,6 +7,7 @@ There are two. `choose_start` decides whether to compare the output at all. Afte
 import enum
 import sys
 from typing import Literal
+lazy import logging
 
 from msgspec import Struct
 
@@ -128,8 +129,6 @@ def log_step(request: ExportRequest, step: str, reason: str) -> None:
     """Name a step of an export, and its reason, in the debug log."""
     # Importing `logging` would slow down every export. Whoever wants the log has imported it.
     if "logging" in sys.modules:
-        import logging
-
         logging.getLogger("gossipcache.client.commands.export").debug(
             "the export of %r takes the step %s: %s", request.task.cid, step, reason
         )

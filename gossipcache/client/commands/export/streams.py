@@ -4,7 +4,7 @@ import os
 import stat
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
-from typing import TYPE_CHECKING, BinaryIO
+from typing import BinaryIO
 
 from gossipcache.client.commands.export.call import ExportCall
 from gossipcache.client.commands.export.destination import is_stream, resolve_fd_path
@@ -33,9 +33,13 @@ from gossipcache.model.results import (
 from gossipcache.requests import (
     ContentRequest,
 )
-
-if TYPE_CHECKING:
-    from gossipcache.system.filesystem import DiskFile
+lazy from gossipcache.client.commands.export.ranges import RangeFetcher
+lazy from gossipcache.files.materialize import check_unmodified
+lazy from gossipcache.files.rename_transaction import overwrite_in_place
+lazy from gossipcache.protocol.listing import decode_listing
+lazy from gossipcache.protocol.tar import build_tar
+lazy from gossipcache.system.disk import OsFile
+lazy from gossipcache.system.filesystem import DiskFile
 
 
 def open_output_stream(target: str, *, overwrite: bool) -> int | None:
@@ -126,8 +130,6 @@ def _copy_stream(stream: ContentStream, file: BinaryIO, deadline: Deadline) -> C
 @contextmanager
 def _open_verified_content(call: ExportCall) -> Iterator[FetchedContent]:
     """Provide the whole content. Raises `IntegrityError` if it is modified during the block."""
-    from gossipcache.files.materialize import check_unmodified
-
     with ExitStack() as stack:
         content = _fetch_verified(call, stack)
         yield content
@@ -142,8 +144,6 @@ def _fetch_verified(call: ExportCall, stack: ExitStack) -> FetchedContent:
                 return fetch_content(call, fetch, stack)
             scratch = stack.enter_context(open_scratch_file())
             return fetch_content(call, fetch, stack, scratch)
-    from gossipcache.client.commands.export.ranges import RangeFetcher
-
     scratch = stack.enter_context(open_scratch_file())
     result = RangeFetcher(call).copy_selection(scratch)
     return FetchedContent(result, scratch, is_scratch=True)
@@ -154,9 +154,6 @@ def _iter_content(file: DiskFile, result: FetchResult) -> Iterator[bytes]:
     if not result.listing_size:
         yield from _iter_range(file, 0, result.size)
         return
-    from gossipcache.protocol.listing import decode_listing
-    from gossipcache.protocol.tar import build_tar
-
     listing = decode_listing(file.read_at(0, result.listing_size))
     archive = build_tar(listing, result.listing_size, result.leaf_size)
     for part in archive.iter_range(0, archive.size):
@@ -190,9 +187,6 @@ def export_in_place(call: ExportCall) -> ExportResult:
 
     This cannot be undone, so all content is fetched and verified first.
     """
-    from gossipcache.files.rename_transaction import overwrite_in_place
-    from gossipcache.system.disk import OsFile
-
     request = call.request
     path = request.path
     # We hold it open throughout, because the directory's owner could replace it with a symlink.

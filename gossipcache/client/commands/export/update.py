@@ -12,7 +12,7 @@ A source never repeats a step. It raises, and `OutputUpdate` decides whether to 
 
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from gossipcache.client.commands.export.call import ExportCall
 from gossipcache.client.commands.export.copy_source import CopySource
@@ -31,9 +31,10 @@ from gossipcache.errors import Conflict, NoSpace, ScratchFileRequired
 from gossipcache.files.scratch import register_scratch
 from gossipcache.model.results import ExportResult, ResolveResult
 from gossipcache.system.disk import OsDisk
-
-if TYPE_CHECKING:
-    from gossipcache.protocol.outline import Outline
+lazy from gossipcache.client.commands.export.delete_guard import check_related
+lazy from gossipcache.client.commands.export.outline_source import OutlineSource
+lazy from gossipcache.client.commands.export.output_cache import OutputStatCache
+lazy from gossipcache.protocol.outline import Outline
 
 MAX_COMPARISONS = 10
 """An outline takes up to six, to make room and to fall back. The others are for a complete copy
@@ -98,8 +99,6 @@ class OutputUpdate:
         # After `remove_first`, what we have left of the output may look unrelated.
         if self._has_passed_guard or not self._call.request.delete:
             return
-        from gossipcache.client.commands.export.delete_guard import check_related
-
         check_related(self._call.client.home, self._call.request, self._source.describe_paths)
         self._has_passed_guard = True
 
@@ -131,9 +130,6 @@ class OutputUpdate:
         log_step(self._call.request, plan.route.name, plan.reason)
         if plan.route is Route.FETCH:
             return CopySource(self._call)
-        # Most exports need no outline, and importing its modules would delay them.
-        from gossipcache.client.commands.export.outline_source import OutlineSource
-
         return OutlineSource(self._call, self._facts)
 
 
@@ -144,8 +140,6 @@ def _write_with_stat_cache(call: ExportCall, content: OpenContent, token: str) -
     is_tree = content.file.is_tree
     if not is_tree and content.file.size < MIN_COMPARED_BYTES:
         return write()  # Reading such a file costs less than remembering it.
-    from gossipcache.client.commands.export.output_cache import OutputStatCache
-
     stat_cache = OutputStatCache(call.client.home, call.request, is_tree=is_tree)
     if call.request.dry_run:
         return write(known=stat_cache.known)

@@ -5,18 +5,17 @@ The simulator runs this module too, so it must not use `os` or a clock.
 
 import dataclasses
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from gossipcache.model.results import ExportResult, FetchResult, FileChange
 from gossipcache.requests import ExportRequest
-
-if TYPE_CHECKING:
-    from gossipcache.files.known_files import KnownFiles
-    from gossipcache.files.materialize import ContentFile, OutputWriter
-    from gossipcache.system.filesystem import Disk
+lazy from gossipcache.files.known_files import KnownFiles
+lazy from gossipcache.files.materialize import ContentFile, OutputWriter, compare_output
+lazy from gossipcache.files.output_checker import OutputChecker
+lazy from gossipcache.files.output_options import OutputOptions
+lazy from gossipcache.system.filesystem import Disk
 
 LINKED_OUTPUT_WARNING = (
     "the disk has no room for a second copy, so large files are hard links to the cached ones;"
@@ -34,8 +33,8 @@ class OpenContent(Struct, frozen=True):
     """
 
     result: FetchResult
-    file: ContentFile
-    write_missing: Callable[[OutputWriter, ContentFile], ExportResult]
+    file: "ContentFile"
+    write_missing: "Callable[[OutputWriter, ContentFile], ExportResult]"
 
 
 def write_output(
@@ -49,13 +48,8 @@ def write_output(
     known: KnownFiles | None = None,
 ) -> ExportResult:
     """Bring `request.path` in line with `content`. The caller sets the result's `seconds`."""
-    from gossipcache.files.materialize import compare_output
-    from gossipcache.files.output_options import OutputOptions
-
     result, file = content.result, dataclasses.replace(content.file, known=known)
     if file.is_tree:
-        from gossipcache.files.output_checker import OutputChecker
-
         file = dataclasses.replace(file, checker=OutputChecker(result))
     options = OutputOptions.from_request(request, check_output, before_commit)
     link = result.may_link

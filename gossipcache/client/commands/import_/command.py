@@ -18,6 +18,7 @@ from gossipcache.errors import NoSpace
 from gossipcache.model.path_filter import ALL_PATHS, PathFilter
 from gossipcache.model.results import ImportResult, ProgressCallback
 from gossipcache.requests import MAX_SMALL_IMPORT_BYTES, ImportRequest
+lazy from gossipcache.client.commands.import_.tree import import_tree
 
 
 def import_path(
@@ -53,9 +54,6 @@ def _send_path(
 ) -> ImportResult:
     path_filter.check_applicable(source.path, is_directory=source.is_directory)
     if source.is_directory:
-        # Imported here because only directories need the slow hashing and encoding modules.
-        from gossipcache.client.commands.import_.tree import import_tree
-
         return import_tree(client, request, path_filter, on_progress)
     small_file = None if request.link else read_small_file(request, MAX_SMALL_IMPORT_BYTES)
     if small_file is not None:

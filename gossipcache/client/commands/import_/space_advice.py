@@ -6,6 +6,7 @@ from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import GossipcacheError, NoSpace, advise_option
 from gossipcache.model.results import StorageMachine
 from gossipcache.requests import ImportRequest, MachinesRequest
+lazy from gossipcache.client.commands.import_.spread_plan import plan_spread
 
 LINK_ADVICE = "add `link=True` to import large files without copying them"
 
@@ -58,8 +59,6 @@ def _list_machines(client: ControlClient) -> Sequence[StorageMachine]:
 def _would_spread_fit(
     sizes: Mapping[str, int], request: ImportRequest, machines: Sequence[StorageMachine]
 ) -> bool:
-    from gossipcache.client.commands.import_.spread_plan import plan_spread
-
     if request.cid is None or all(machine.is_local for machine in machines):
         return False
     names = {f"{request.cid}/{path}": size for path, size in sizes.items()}
