@@ -23,6 +23,7 @@ from gossipcache.client.transport.api import ControlClient
 from gossipcache.daemon.embedded import prepare_home, running_node
 from gossipcache.daemon.listeners import ControlServer, serve_gateway
 from gossipcache.daemon.log import STDOUT, LineWriter, configure_logging, flush_log, quote_logfmt
+from gossipcache.daemon.preload import load_lazy_imports
 from gossipcache.errors import GossipcacheError, HomeInUse
 from gossipcache.home.autostart_block import allow_autostart, block_autostart
 from gossipcache.home.config_file import read_settings
@@ -129,6 +130,7 @@ def run_daemon(home: Home, settings: Settings, mode: RunMode, on_ready: ReadyCal
             " start the node from a shell with higher limits",
             extra={"fields": limits},
         )
+    load_lazy_imports()
     prepare_home(home, settings)
     if mode != "auto":
         stop_autostarted_node(home)

@@ -48,6 +48,45 @@ sys.addaudithook(read_in_other_thread)
 import trio
 assert contents == [b"label"]
 """
+FIRST_CALLS_AT_ONCE = """
+import os, pathlib, sys, threading
+from concurrent.futures import ThreadPoolExecutor
+import gossipcache
+
+def read_directly(cache, _):
+    with cache.open("large") as file:
+        file.seek(3_000_000)
+        file.read(4096)
+
+CALLS = [
+    read_directly,
+    lambda cache, name: cache.import_file("data", name, exclude="*.tmp"),
+    lambda cache, name: cache.import_file("data", name, spread=True),
+    lambda cache, name: cache.export("large", name),
+    lambda cache, name: cache.export_files([("large", name)]),
+    lambda cache, name: cache.get_or_create(name, pathlib.Path.mkdir),
+    lambda cache, _: cache.get("large"),
+    lambda cache, _: cache.read_many(["large"]),
+    lambda cache, _: cache.status(),
+] * 2
+
+def call(number):
+    start.wait()
+    CALLS[number](gossipcache.Cache(sys.argv[1], start=False), f"name-{number}")
+
+os.mkdir("data")
+pathlib.Path("data/file").write_text("file")
+sys.setswitchinterval(1e-5)
+start = threading.Barrier(len(CALLS))
+with ThreadPoolExecutor(len(CALLS)) as pool:
+    list(pool.map(call, range(len(CALLS))))
+"""
+
+
+def test_first_calls_of_many_threads_load_their_modules_safely(daemon, tmp_path) -> None:
+    daemon.put("large", os.urandom(2**22))
+    command = [sys.executable, "-c", FIRST_CALLS_AT_ONCE, daemon.home.path]
+    subprocess.run(command, cwd=tmp_path, check=True, timeout=120)
 
 
 def test_blocking_library_needs_no_trio(daemon: EmbeddedDaemon, tmp_path: Path) -> None:

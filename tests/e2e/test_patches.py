@@ -62,10 +62,6 @@ def wait_for_version(follower: Node, digest: str) -> None:
     wait_until(is_complete, "the follower has the version")
 
 
-def has_imported_numpy(node: Node) -> bool:
-    return "/numpy/" in Path(f"/proc/{node.pid}/maps").read_text()
-
-
 def measure_store_bytes(node: Node) -> int:
     return int(run_json(node, "status")["node"]["store_bytes"])
 
@@ -202,23 +198,6 @@ def test_export_of_directory_keeps_patch_when_only_holder_has_outage(
         publisher.limit(upload_rate="none")
         assert export.result()["network_bytes"] < 0.02 * SIZE
         assert (output / "w.bin").read_bytes() == new
-
-
-def test_node_imports_numpy_only_for_first_patch(tmp_path: Path) -> None:
-    old, new = make_training_step()
-    with create_cluster(tmp_path) as cluster:
-        publisher, follower = nodes = [cluster.create_node(), cluster.create_node()]
-        for node in nodes:
-            node.use_fork_server = False
-            node.spawn(publisher.address or None)
-            node.await_ready()
-        publisher.expect_members(2)
-        follower.limit(download_rate=DOWNLOAD_RATE)
-        run_json(follower, "pin", "model")
-        wait_for_version(follower, publish(publisher, tmp_path / "weights", old))
-        assert not any(map(has_imported_numpy, nodes))
-        wait_for_version(follower, publish(publisher, tmp_path / "weights", new))
-        assert all(map(has_imported_numpy, nodes))
 
 
 def test_export_downloads_everything_when_patches_are_disabled(tmp_path: Path) -> None:
