@@ -333,3 +333,48 @@ def test_write_to_name_with_slash_never_hides_folder(
 
     rows = enumerate(WRITES_INTO_FOLDER | REFUSED_WRITES)
     check_cells(subtests, {row: partial(check, row, f"runs/{n}/best") for n, row in rows})
+
+
+def list_paths(root: Path) -> list[str]:
+    assert root.is_dir()
+    return sorted(str(path.relative_to(root)) + "/" * path.is_dir() for path in root.rglob("*"))
+
+
+@pytest.mark.parametrize(
+    ("markers", "expected"),
+    [([""], ["weights"]), ([""], []), (["", "a/"], ["a/"]), (["a/"], ["a/"])],
+)
+def test_marker_is_never_taken_for_file(
+    subtests: pytest.Subtests,
+    gateway: GatewayClient,
+    tmp_path: Path,
+    markers: list[str],
+    expected: list[str],
+) -> None:
+    cache, name = gateway.node, f"marked/{tmp_path.name}"
+    for marker in markers:
+        request(gateway, "MKCOL", f"/cache/{name}/{marker}")
+    if "weights" in expected:
+        cache.import_file(write_files(tmp_path / "model", {"weights": b"x"}), name)
+
+    def export(source: str) -> Path:
+        output = Path(tempfile.mkdtemp(dir=tmp_path), "output")
+        run_command(cache.home, "export", f"{source}/", output)
+        return output
+
+    def rename(verb: str) -> Path:
+        run_command(cache.home, verb, "--replace", f"{name}/", f"{name}-{verb}")
+        return export(f"{name}-{verb}")
+
+    def check(fetch: Callable[[], Path]) -> None:
+        assert list_paths(fetch()) == expected
+
+    assert cache.stat(f"{name}/").kind != "file"
+    assert cache.push(f"{name}/", to="all").copies
+    rows: dict[str, Callable[[], Path]] = {
+        "export": partial(export, name),
+        "Cache.get": partial(cache.get, f"{name}/"),
+        "cp": partial(rename, "cp"),
+    }
+    check_cells(subtests, {row: partial(check, fetch) for row, fetch in rows.items()})
+    check(partial(rename, "mv"))  # The cells run at the same time, and need the source.

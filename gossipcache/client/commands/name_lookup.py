@@ -27,9 +27,9 @@ Connect = Callable[[], ControlClient]
 def find_target(connect: Connect, task: TaskQuery) -> TaskQuery | Folder:
     """Return the entry or the folder that `task` means. Only a trailing slash costs a request.
 
-    `NAME/` is the first of these that exists: the directory `NAME`, a folder with a file in it, an
-    entry that has the slash in its name. Otherwise it is `NAME`, which may be a file. Raises
-    `TimedOut` if the listing may be incomplete, and what `_check_hides_nothing` does.
+    `NAME/` is the first of these that exists: an entry with content that has the slash in its name,
+    the directory `NAME`, a folder with a file or a marker. Otherwise it is `NAME`, which may be a
+    file. Raises `TimedOut` if the listing may be incomplete, and what `_check_hides_nothing` does.
     """
     encode_task_name(task.cid, "")  # A caller of the library may have passed any type.
     if not task.cid.endswith("/"):
@@ -43,7 +43,7 @@ def find_target(connect: Connect, task: TaskQuery) -> TaskQuery | Folder:
     if folder is not None:
         check_unconstrained(task)
         return folder
-    return stripped if literal is None else task
+    return stripped
 
 
 def _check_hides_nothing(client: ControlClient, task: TaskQuery, literal: ResolveResult) -> None:
@@ -70,11 +70,11 @@ def _check_hides_nothing(client: ControlClient, task: TaskQuery, literal: Resolv
 def _find_folder(
     client: ControlClient, task: TaskQuery, namesake: ResolveResult | None
 ) -> Folder | None:
-    """Return the folder `task` if it has a file. `namesake` has its name without the slash."""
+    """Return the folder `task` if it exists. `namesake` has its name without the slash."""
     if namesake is not None and namesake.kind == "tree":
         return None  # No name can be inside an imported directory.
     folder = list_folder(client, task)
-    return folder if folder.files else None
+    return folder if folder.entries else None
 
 
 def strip_slash(task: TaskQuery) -> TaskQuery:

@@ -52,7 +52,7 @@ def plan_layout(folder: Folder, path_filter: PathFilter) -> Layout:
         elif (member := _select_member(entry, path, path_filter)) is not None:
             _check_path(entry, path)
             members.append(member)
-    if not (members or markers):
+    if path_filter.has_patterns and not (members or markers):
         raise make_no_match_error(folder)
     parents = list_parents([*markers, *(member.path for member in members)])
     directories = parents.union(markers)

@@ -36,7 +36,8 @@ def push_folder(
 
     pushed_bytes = 0
     passes = (False,) if request.no_wait else (False, True)
-    for is_check, batch in product(passes, pack_batches(folder.files, lambda _: 0)):
+    entries = folder.files or folder.entries  # The result needs one batch to name the targets.
+    for is_check, batch in product(passes, pack_batches(entries, lambda _: 0)):
         if copies and client.deadline.remaining_s <= 0:
             for node in targets:
                 copies[node] = replace(copies[node], state="missing", cause="no time was left")

@@ -42,7 +42,7 @@ def stat_folder(client: ControlClient, folder: Folder, request: StatRequest) -> 
             break
         client.deadline.sleep(RELIST_INTERVAL_S, "list the holders")
         folder = list_folder(client, folder.task)
-        if not folder.files:
+        if not folder.entries:
             raise EntryNotFound(f"cannot find {folder.task.display_name}: it was deleted")
     copies = {entry: _count_reachable_copies(entry, probe) for entry in folder.files}
     cached = [entry for entry in folder.files if _is_held_by(entry, probe.node)]
@@ -78,7 +78,7 @@ def _is_held_by(entry: ClusterEntry, node: str) -> bool:
 def _describe(
     folder: Folder, copies: dict[ClusterEntry, int], *, cached: list[ClusterEntry]
 ) -> StatResult:
-    newest = max(copies, key=lambda entry: entry.last_change)
+    newest = max(copies or folder.entries, key=lambda entry: entry.last_change)
     return StatResult(
         name=folder.task.cid,
         tag=folder.task.tag,
@@ -97,7 +97,7 @@ def _describe(
         names={newest.publisher.node: newest.publisher.name},
         created_at=newest.created_at,
         files=len(copies),
-        fewest_copies=min(copies.values()),
+        fewest_copies=min(copies.values(), default=1),  # A marker is read from its record.
         unavailable=tuple(entry.name for entry, count in copies.items() if not count),
     )
 
