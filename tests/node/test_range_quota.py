@@ -5,7 +5,7 @@ import hashlib
 import pytest
 import trio
 
-from gossipcache.node.commands import read_blob
+from gossipcache.node.commands import blob_sources, read_blob
 from sim.cluster.invariants.final_checks import list_orphan_files
 from sim.network.fabric import LinkProfile
 from tests.node.fetch.test_fetch import import_directory
@@ -124,7 +124,8 @@ def test_concurrent_ranges_and_export_succeed_when_file_exceeds_quota() -> None:
 def test_reader_frees_what_it_has_read_and_can_seek_back_when_store_is_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(read_blob, "READAHEAD_BYTES", 2 * PIECE_BYTES)
+    for module in (blob_sources, read_blob):
+        monkeypatch.setattr(module, "READAHEAD_BYTES", 2 * PIECE_BYTES)
 
     async def test(world: SimCluster) -> None:
         await publish(world, quota_pieces=0)

@@ -239,11 +239,13 @@ class _Batch:
         self, reader: TaskReader, files: Sequence[tuple[int, TaskByteRange]]
     ) -> None:
         blob = reader.blob
-        await self._read_cached_members(reader, [item for item in files if blob.has_range(item[1])])
+        await self._read_cached_members(
+            reader, [item for item in files if blob.source.has_range(item[1])]
+        )
         whole = [(position, file) for position, file in files if position not in self.ranges]
         remaining = [(position, file) for position, file in whole if position in self._pending]
         # A reader that has begun to bypass the store cannot go back to it.
-        remaining.sort(key=lambda item: not blob.has_range(item[1]))
+        remaining.sort(key=lambda item: not blob.source.has_range(item[1]))
         # Scattered files can have more pieces than would ever fit, so we ask for some at a time.
         group_bytes = self.services.readers.store.quota.limit_bytes // MIN_GROUPS_PER_QUOTA
         count = max(1, group_bytes // reader.signed.manifest.piece_size)
@@ -277,7 +279,7 @@ class _Batch:
     ) -> None:
         small = [item for item in files if item[1].size <= MAX_BATCHED_FILE_BYTES]
         for group in _group_by_size(small):
-            contents = await reader.blob.read_members(list(group.values()))
+            contents = await reader.blob.source.read_members(list(group.values()))
             pairs = zip(group, contents, strict=True)
             await self._send_files((position, data) for position, data in pairs if data is not None)
 

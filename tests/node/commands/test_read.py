@@ -11,7 +11,7 @@ import pytest
 
 from gossipcache import open_node
 from gossipcache.errors import IntegrityError
-from gossipcache.node.commands import read_blob, read_cache
+from gossipcache.node.commands import blob_sources, read_cache
 from gossipcache.transfer.store.integrity import read_leaves
 from tests.node.harness import PIECE_BYTES, SimCluster, query, run_in_cluster
 
@@ -22,7 +22,7 @@ CONTENT = os.urandom(LEAF_COUNT * LEAF_BYTES)
 @pytest.fixture
 def hashed() -> Iterator[Mock]:
     """Record the calls that read and hash leaves."""
-    with patch.object(read_blob, "read_leaves", side_effect=read_leaves) as mock:
+    with patch.object(blob_sources, "read_leaves", side_effect=read_leaves) as mock:
         yield mock
 
 
