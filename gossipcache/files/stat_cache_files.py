@@ -49,8 +49,8 @@ class StatCacheFile:
 class DeleteRecordFile:
     """The file that holds what `delete_guard` knows about the output `directory`.
 
-    Earlier builds keep the record in the export's stat cache. They may share this home, so that
-    cache still has a copy, which counts too.
+    A record in the export's stat cache counts too. Earlier builds kept it there, and it stays there
+    until this file has been saved.
 
     Attributes:
         is_damaged: Whether `load` has found a record of which nothing can be read.

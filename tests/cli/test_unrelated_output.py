@@ -21,7 +21,7 @@ from gossipcache.errors import Conflict, GossipcacheError, NotPermitted, Partial
 from gossipcache.files.dir_handles import DirectoryMoved, DirHandleCache
 from gossipcache.files.reserved_names import staging_dir_name
 from gossipcache.files.stat_cache import CLOCK_TICK_NS
-from gossipcache.files.stat_cache_files import StatCacheFile
+from gossipcache.files.stat_cache_files import DeleteRecordFile, StatCacheFile
 from gossipcache.requests import TaskQuery
 from tests.cli.conftest import RunCli
 from tests.embedded import EmbeddedDaemon
@@ -216,7 +216,8 @@ def test_export_that_has_removed_old_files_does_not_vouch_for_foreign_directory(
     stat_cache.record_export(map(os.fsencode, os.listdir(output)))
     stat_cache.save()
 
-    assert StatCacheFile(daemon.home, "export", output).load().foreign_paths == (b"thesis",)
+    assert DeleteRecordFile(daemon.home, output).load().foreign_paths == (b"thesis",)
+    assert StatCacheFile(daemon.home, "export", output).load().foreign_paths == ()
 
 
 @pytest.mark.slow
@@ -451,6 +452,11 @@ def guarded(daemon: EmbeddedDaemon, tmp_path: Path) -> Path:
     return output
 
 
+def copy_record_like_earlier_build(daemon: EmbeddedDaemon, output: Path) -> None:
+    record = DeleteRecordFile(daemon.home, output).load()
+    StatCacheFile(daemon.home, "export", output).save(record)
+
+
 def list_notes(daemon: EmbeddedDaemon, directory: str) -> list[Path]:
     return list((daemon.home.checkouts_path / directory).iterdir())
 
@@ -482,6 +488,8 @@ def test_delete_refuses_when_record_is_damaged(
 def test_delete_spares_foreign_file_when_one_note_is_missing_and_other_is_old(
     run: RunCli, daemon: EmbeddedDaemon, guarded: Path, tmp_path: Path, lost: str
 ) -> None:
+    if lost == "delete-records":
+        copy_record_like_earlier_build(daemon, guarded)
     for path in list_notes(daemon, "delete-records") + list_notes(daemon, "stat-cache"):
         os.utime(path, (0, 0))
     shutil.rmtree(daemon.home.checkouts_path / lost)

@@ -35,6 +35,8 @@ class OutputStatCache:
         self._cache_file = StatCacheFile(home, "export", request.path)
         self._cache = self._cache_file.load()
         self._saved = StatCache()
+        self._is_recorded = False
+        """Whether the record file has all that `_saved` knows."""
         self._read_error: OSError | None = None
         try:
             self._saved = self._record_file.load() if is_tree else StatCache()
@@ -99,7 +101,9 @@ class OutputStatCache:
             return None
         self._saved = record
         # A record that we could not read may protect more than ours, so it has to stay.
-        return self._read_error or self._record_file.save(record)
+        error = self._read_error or self._record_file.save(record)
+        self._is_recorded = error is None
+        return error
 
     @contextmanager
     def record_outcome(self, content: FetchResult) -> Iterator[None]:
@@ -131,8 +135,9 @@ class OutputStatCache:
             unsynced = self._select_untouched(saved.unsynced_files) | unsynced
         has_files = files or unsynced or saved.files or saved.unsynced_files
         if (self._is_tree or has_files) and not self._read_error:  # The cache may be the record.
+            record = StatCache() if self._is_recorded else self._saved
             self._cache_file.save(
-                replace(self._saved, files=files, unsynced_files=unsynced, boot_id=cache.boot_id)
+                replace(record, files=files, unsynced_files=unsynced, boot_id=cache.boot_id)
             )
 
     def _select_untouched(self, files: dict[bytes, CachedFile]) -> dict[bytes, CachedFile]:
