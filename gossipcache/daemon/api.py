@@ -20,12 +20,14 @@ from gossipcache.errors import (
     NotPermitted,
     UnknownPath,
     UnknownRequest,
+    UnsupportedVersion,
     UsageError,
     make_queue_timeout_error,
 )
 from gossipcache.home.directory import Home
 from gossipcache.httpd.exchange import JSON_HEADER, Exchange, HttpRequest, status_for_error
 from gossipcache.httpd.ndjson import encode_error_line, encode_line
+from gossipcache.model.version import API_REVISION
 from gossipcache.node.audit import Caller, current_caller
 from gossipcache.node.node import Node
 from gossipcache.node.warnings import collect_warnings
@@ -86,6 +88,8 @@ class ControlApi:
         http_request = exchange.request
         if len(http_request.query) != len(http_request.query_items):
             raise UsageError("duplicate query parameter")
+        query = http_request.query
+        _check_revision(query.pop("api_revision", None))
         request_type, path_parameters = _find_route(http_request)
         is_admin = role == "admin"
         if request_type.required_role == "admin" and not is_admin:
@@ -97,7 +101,7 @@ class ControlApi:
             )
         has_json_body = http_request.method in ("POST", "PUT") and not request_type.has_raw_body
         body = decode_json_object(await exchange.read_body()) if has_json_body else {}
-        parameters = {**http_request.query, **body, **path_parameters}
+        parameters = {**query, **body, **path_parameters}
         request = request_type.from_parameters(parameters)
         if request_type.is_queued and not self._node.request_queue.try_enter(exchange.job):
             # A default timeout is no deadline of the caller, so it starts after the wait.
@@ -108,7 +112,9 @@ class ControlApi:
                 # for. It therefore keeps half, and the client reports that its deadline has passed.
                 remaining_s = max(timeout_s - round(waited_s, 1), timeout_s / 2)
                 request = replace(request, timeout_s=remaining_s)
-        call = ApiCall(exchange, self._node, self._home, is_admin, self._stop, self._low_limits)
+        call = ApiCall(
+            exchange, query, self._node, self._home, is_admin, self._stop, self._low_limits
+        )
         result = HANDLERS[request_type](call, request)
         if isawaitable(result):
             result = await result
@@ -127,6 +133,17 @@ class ControlApi:
             raise make_queue_timeout_error()
         await exchange.send_queue_notice("started")
         return trio.current_time() - queued_at
+
+
+def _check_revision(revision: str | None) -> None:
+    """Refuse a client that expects another `API_REVISION`. Programs such as curl name none."""
+    if revision not in (None, str(API_REVISION)):
+        raise UnsupportedVersion(
+            "cannot use the node: it runs another build of gossipcache"
+            f" (its API has revision {API_REVISION}, not {revision})",
+            "install the same build for this program and for the node, and run"
+            " 'gossipcache node restart'",
+        )
 
 
 def _find_route(request: HttpRequest) -> tuple[type[Request[Any]], dict[str, str]]:

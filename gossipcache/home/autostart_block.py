@@ -1,10 +1,12 @@
-"""The marker which says that a home's node may only be started explicitly."""
+"""The marker which says that a home's node may only be started explicitly, or by a new build."""
 
+import math
 import os
 from contextlib import suppress
 
 from gossipcache.home.directory import Home
 from gossipcache.home.private_files import read_json_object, write_json_object
+from gossipcache.model.version import API_REVISION
 
 
 def block_autostart(home: Home, reason: str) -> None:
@@ -14,9 +16,15 @@ def block_autostart(home: Home, reason: str) -> None:
 
 
 def allow_autostart(home: Home) -> None:
-    """Undo `block_autostart`."""
+    """Undo `block_autostart`, except for programs that have an older library.
+
+    Their node would refuse the commands, and run without the checks of this build.
+    """
+    marker = {"reason": "a newer build has run it", "except_from_revision": API_REVISION}
     with suppress(OSError):
-        home.no_autostart_path.unlink()
+        if read_json_object(home.no_autostart_path) != marker:
+            home.no_autostart_path.unlink(missing_ok=True)  # A full disk refuses only the write.
+            write_json_object(home.no_autostart_path, marker)
 
 
 def find_autostart_obstacle(home: Home) -> str | None:
@@ -24,4 +32,6 @@ def find_autostart_obstacle(home: Home) -> str | None:
     with suppress(FileNotFoundError, NotADirectoryError):
         if home.key_path.stat().st_uid != os.geteuid():
             return f"{home.key_path} belongs to another user"
-    return read_json_object(home.no_autostart_path).get("reason")
+    marker = read_json_object(home.no_autostart_path)
+    is_exempt = marker.get("except_from_revision", math.inf) <= API_REVISION
+    return None if is_exempt else marker.get("reason")

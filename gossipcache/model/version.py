@@ -1,3 +1,10 @@
-"""The package version."""
+"""The versions of the package and of its control API."""
 
 __version__ = "0.1.0"
+
+API_REVISION = 1
+"""Raise this whenever a request for entries, or its response, changes its form or its meaning.
+
+A client uses only a node of its own revision. A hash of the source would be simpler to keep right,
+but it would cost every command the time to compute it, and refuse builds that work together.
+"""

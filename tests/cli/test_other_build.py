@@ -7,8 +7,13 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from gossipcache.errors import InternalError, NotFound, UnsupportedVersion, UsageError
-from gossipcache.requests import ListRequest, Request, StatRequest
+from gossipcache import Cache
+from gossipcache.client.autostart import can_autostart
+from gossipcache.errors import UnknownRequest, UnsupportedVersion
+from gossipcache.home.autostart_block import allow_autostart
+from gossipcache.home.directory import Home
+from gossipcache.model.version import API_REVISION
+from gossipcache.requests import Request, StatRequest
 from tests.cli.conftest import RunCli
 from tests.embedded import EmbeddedDaemon
 
@@ -44,39 +49,56 @@ def test_library_names_other_build_when_outline_differs(
         daemon.cache.export("model", tmp_path / "output", include="weights")
 
 
-@pytest.mark.parametrize("is_outdated", [False, True])
-def test_unexpected_exception_is_a_bug_only_when_builds_match(
-    run: RunCli, daemon: EmbeddedDaemon, monkeypatch: pytest.MonkeyPatch, is_outdated: bool
-) -> None:
-    monkeypatch.setattr(StatRequest, "to_parameters", Mock(side_effect=AssertionError))
-    monkeypatch.setattr("gossipcache.cli.app.is_outdated", lambda _home: is_outdated)
-    expected = UnsupportedVersion if is_outdated else InternalError
-    assert run("--json", "stat", "model").error["code"] == expected.code
+@pytest.fixture(params=["another revision", "no revisions"])
+def other_node(request, daemon, monkeypatch):
+    """Return a node that has `model`, and then turns out to be of another build."""
+    daemon.put("model", b"content")
+    daemon.cache.close()
+    if request.param == "another revision":
+        monkeypatch.setattr("gossipcache.daemon.api.API_REVISION", API_REVISION + 1)
+    else:
+        monkeypatch.setattr("gossipcache.daemon.api._check_revision", refuse_revision)
+    return daemon
 
 
-@pytest.mark.parametrize("is_outdated", [False, True])
-def test_usage_error_names_other_build_only_when_node_is_outdated(
-    run, daemon, monkeypatch, is_outdated
-):
-    monkeypatch.setattr(StatRequest, "from_parameters", Mock(side_effect=UsageError("refused")))
-    monkeypatch.setattr("gossipcache.client.transport.api.is_outdated", lambda _home: is_outdated)
-    expected = UnsupportedVersion if is_outdated else UsageError
-    assert run("--json", "stat", "model").error["code"] == expected.code
+def refuse_revision(revision):
+    if revision is not None:
+        raise UnknownRequest("unknown parameter 'api_revision'")
 
 
-def test_unknown_path_names_other_build_when_node_has_no_code_for_it(run, daemon, monkeypatch):
-    monkeypatch.setattr("gossipcache.client.transport.api.is_outdated", lambda _home: True)
-    assert run("--json", "cp", "missing", "copy").error["code"] == NotFound.code
-    monkeypatch.setattr(ListRequest, "from_parameters", Mock(side_effect=NotFound("no such path")))
-    assert run("--json", "ls").error["code"] == UnsupportedVersion.code
+@pytest.mark.parametrize("command", ["stat model", "delete model", "cp model copy", "ls"])
+def test_command_on_entries_does_nothing_when_node_has_other_revision(run, other_node, command):
+    error = run("--json", *command.split()).error
+    assert error["code"] == UnsupportedVersion.code
+    assert "node restart" in error["hint"]
+    assert len(other_node.node.services.catalog.list_task_ids()) == 1
 
 
-def test_once_with_timeout_fails_before_its_command_when_node_is_outdated(
-    run, daemon, monkeypatch, tmp_path
-):
-    monkeypatch.setattr("gossipcache.client.commands.once.is_outdated", lambda _home: True)
+def test_once_fails_before_its_command_when_node_has_other_revision(run, other_node, tmp_path):
     marker = tmp_path / "ran"
     options = ("-i", "made", "-O", tmp_path / "output", "--timeout", "9s")
     result = run("--json", "once", *options, "--", "touch", marker, "{}")
     assert result.error["code"] == UnsupportedVersion.code
     assert not marker.exists()
+
+
+@pytest.mark.parametrize("command", ["status", "members"])
+def test_command_for_upgrade_works_when_node_has_other_revision(run, other_node, command):
+    assert run(command).code == 0
+
+
+def test_revision_is_checked_once_for_each_connection(daemon, monkeypatch):
+    check = Mock()
+    monkeypatch.setattr("gossipcache.daemon.api._check_revision", check)
+    with Cache(daemon.home.path, start=False) as cache:
+        cache.list()
+        cache.list()
+    assert [call.args[0] for call in check.call_args_list].count(str(API_REVISION)) == 1
+
+
+@pytest.mark.parametrize(("change", "is_blocked"), [(-1, True), (0, False), (1, False)])
+def test_only_older_library_is_kept_from_starting_a_node(tmp_path, monkeypatch, change, is_blocked):
+    home = Home(tmp_path)
+    allow_autostart(home)
+    monkeypatch.setattr("gossipcache.home.autostart_block.API_REVISION", API_REVISION + change)
+    assert can_autostart(home) != is_blocked

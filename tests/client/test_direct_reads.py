@@ -11,11 +11,10 @@ import pytest
 
 from gossipcache import Cache
 from gossipcache.client.library.file import MAX_DIRECT_RUN_BYTES
-from gossipcache.daemon import api
 from gossipcache.errors import EntryNotFound, IntegrityError
 from gossipcache.node.references.reconciler import MAX_SUPERSEDED_VERSIONS
 from gossipcache.protocol.blob import LARGE_FILE_BYTES
-from gossipcache.requests import LocationRequest, TaskQuery
+from gossipcache.requests import TaskQuery
 from tests.e2e.cluster import wait_until
 from tests.embedded import EmbeddedDaemon
 
@@ -176,14 +175,6 @@ def test_node_serves_reads_on_shared_socket(daemon: EmbeddedDaemon, content: byt
     with Cache(daemon.shared_home.path, start=False).open("x") as file:
         check_reads(file, content)
     assert len(reads) > 2
-
-
-def test_node_serves_reads_when_it_is_of_older_release(
-    cache: Cache, content: bytes, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.delitem(api._REQUEST_TYPES, LocationRequest.route)
-    with cache.open("x") as file:
-        check_reads(file, content)
 
 
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")

@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock
 import pytest
 import trio
 
-from gossipcache import AsyncCache, Cache, requests
+from gossipcache import AsyncCache, Cache
 from gossipcache.client.fsspec.filesystem import CacheFileSystem
 from gossipcache.daemon import api
 from gossipcache.errors import (
@@ -23,7 +23,7 @@ from gossipcache.errors import (
 )
 from gossipcache.node.commands import read_batch
 from gossipcache.node.commands.read import TaskReader
-from gossipcache.requests import BatchReadRequest, OverviewRequest, Request, TaskQuery
+from gossipcache.requests import OverviewRequest, TaskQuery
 from gossipcache.testing import cluster
 from tests.e2e.cluster import wait_until
 from tests.embedded import EmbeddedDaemon, read_metrics
@@ -370,26 +370,3 @@ def test_cat_ranges_returns_one_version_when_file_is_replaced(
     assert ranges == [b"old", b"one"]
     assert isinstance(missing, FileNotFoundError)
     assert files.cat_ranges(["x", "x"], [0, 4], 5) == [b"NEW-V", b"V"]
-
-
-@pytest.mark.usefixtures("published")
-def test_reads_work_when_node_is_of_older_release(
-    daemon: EmbeddedDaemon, cache: Cache, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    find_parents = requests._find_parameter_parents
-
-    def find_old_parents(request_type: type[Request[Any]]) -> dict[str, str]:
-        added = ("holders", "fails_fast", "only_if_file")
-        return {key: item for key, item in find_parents(request_type).items() if key not in added}
-
-    monkeypatch.setattr(requests, "_find_parameter_parents", find_old_parents)
-    monkeypatch.delitem(api._REQUEST_TYPES, BatchReadRequest.route)
-    files = CacheFileSystem(str(daemon.home.path))
-
-    check_ranges(files)
-    assert (cache.exists("set/small"), cache.exists("missing")) == (True, False)
-    assert cache.read_many(["set/small", "folder/empty"]) == (FILES["small"], b"")
-    assert files.cat_file("set/small") == files.open("set/small").read() == FILES["small"]
-    files.get_file("set/small", str(tmp_path / "output"))
-    with pytest.raises(IsADirectoryError):
-        files.cat_file("set")

@@ -26,7 +26,6 @@ from gossipcache.client.commands.export.streams import open_output_stream
 from gossipcache.client.commands.import_.command import import_path
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.client.transport.deadline import Deadline
-from gossipcache.client.transport.responses import make_other_build_error
 from gossipcache.errors import (
     Conflict,
     EntryNotFound,
@@ -43,7 +42,6 @@ from gossipcache.errors import (
 from gossipcache.files.reserved_names import STAGING_PREFIX, STAGING_SUFFIX
 from gossipcache.files.scratch import register_scratch
 from gossipcache.home.host import get_umask
-from gossipcache.home.node_lock import is_outdated
 from gossipcache.model.modes import derive_inner_mask, derive_mask, flatten_acl
 from gossipcache.model.results import ImportResult, Progress, ProgressCallback
 from gossipcache.requests import ClaimRequest, ImportRequest, StatRequest, TaskQuery
@@ -109,7 +107,6 @@ def get_or_create[R](
     while True:
         with client.open_claim(ClaimRequest(name), on_progress) as claim:
             if not claim.exists:
-                _check_node_takes_deadline(client)
                 request = replace(request, if_digest=claim.if_digest)
                 with _create_output(client, name, create) as path, _hold_output_slot(client, slots):
                     try:
@@ -141,12 +138,6 @@ def _hold_output_slot(client: ControlClient, slots: FileSlots) -> Iterator[None]
         with client.deadline.pause():
             stack.enter_context(slots.hold_for_output())
         yield
-
-
-def _check_node_takes_deadline(client: ControlClient) -> None:
-    """Fail before the output is created, because another build may refuse `copies_timeout_s`."""
-    if client.deadline.remaining_s < math.inf and is_outdated(client.home):
-        raise make_other_build_error("it may not take an import with a timeout")
 
 
 @contextmanager

@@ -22,7 +22,7 @@ from gossipcache.client.transport.api import ControlClient
 from gossipcache.client.transport.caller_errors import raise_if_callers
 from gossipcache.client.transport.deadline import Deadline
 from gossipcache.client.transport.responses import ContentStream
-from gossipcache.errors import Conflict, GossipcacheError, Interrupted, IsDirectory, TimedOut
+from gossipcache.errors import Conflict, GossipcacheError, Interrupted, TimedOut
 from gossipcache.model.ids import is_sha256_cid
 from gossipcache.model.modes import derive_mask
 from gossipcache.model.results import ContentResult, ImportResult
@@ -55,10 +55,7 @@ def read_range(
             write(part)
             if request.is_timeout_per_frame:
                 client.deadline.restart()
-        result = content.finish()
-    if request.only_if_file and result.kind == "tree":  # An older node does not check this.
-        raise IsDirectory(f"cannot read {request.task.cid!r}: it is a directory")
-    return result
+        return content.finish()
 
 
 class EntryFile(io.RawIOBase):
@@ -232,7 +229,7 @@ class EntryFile(io.RawIOBase):
             return StoredFile(self._find_node().send(request))
         except TimedOut:
             raise
-        except GossipcacheError:  # The node is shared or older, or has lost the file.
+        except GossipcacheError:  # The node is shared, or has lost the file.
             return None
 
     def _try_advance_stream(self) -> bool:

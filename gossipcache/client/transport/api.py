@@ -39,7 +39,6 @@ from gossipcache.errors import (
     GossipcacheError,
     Interrupted,
     NodeUnreachable,
-    NotFound,
     NotPermitted,
     QuorumLost,
     TimedOut,
@@ -49,7 +48,7 @@ from gossipcache.errors import (
     from_code,
 )
 from gossipcache.home.directory import Home
-from gossipcache.home.node_lock import check_not_used_by_other_host, is_outdated
+from gossipcache.home.node_lock import check_not_used_by_other_host
 from gossipcache.home.system_node import explain_missing_node
 from gossipcache.model.fields import JsonObject
 from gossipcache.model.ids import encode_task_name
@@ -61,6 +60,7 @@ from gossipcache.model.results import (
     ImportResult,
     ProgressCallback,
 )
+from gossipcache.model.version import API_REVISION
 from gossipcache.model.warnings import OFFLINE_CAUSE
 from gossipcache.requests import (
     MAX_REQUEST_TARGET_BYTES,
@@ -416,30 +416,13 @@ class ControlClient:
             options["grace_s"] = RESPONSE_GRACE_S
         if "{name}" in path:
             path = path.format(name=quote(parameters.pop("name"), safe=""))
-        while True:
-            try:
-                if method in ("POST", "PUT") and "Content-Type" not in headers:
-                    return self._send_http(method, path, None, parameters, **options)
-                return self._send_http(method, path, parameters, content, headers, **options)
-            except GossipcacheError as error:
-                dispensable = parameters.keys() & request.dispensable
-                if not (dispensable and error.code in (UnknownRequest.code, UsageError.code)):
-                    raise self._explain_refusal(request, error) from error.__cause__
-                for name in dispensable:
-                    del parameters[name]
-
-    def _explain_refusal(self, request: Request[Any], error: GossipcacheError) -> GossipcacheError:
-        """Name the cause if the node does not know a `Request`, as one of our build would."""
-        if error.code in (UnknownRequest.code, UnknownPath.code):
-            return make_other_build_error(error.message)
-        # A node that predates these codes uses the general ones. If the request names an entry, we
-        # must take "not found" for an answer about that.
-        general_codes = [UsageError.code]
-        if "{name}" not in request.route:
-            general_codes.append(NotFound.code)
-        if error.code in general_codes and is_outdated(self.home):
-            return make_other_build_error(error.message)
-        return error
+        options["checks_revision"] = request.is_queued
+        try:
+            if method in ("POST", "PUT") and "Content-Type" not in headers:
+                return self._send_http(method, path, None, parameters, **options)
+            return self._send_http(method, path, parameters, content, headers, **options)
+        except (UnknownRequest, UnknownPath) as error:  # A node of our build knows every request.
+            raise make_other_build_error(error.message) from None
 
     def _send_http(
         self,
@@ -453,29 +436,36 @@ class ControlClient:
         grace_s: float = 0.0,
         fds: Sequence[int] = (),
         expect_continue: bool = False,
+        checks_revision: bool = False,
     ) -> ApiResponse:
         """Send a request, retrying on stale connections, and raise if the response is an error.
 
         A mapping in `body` is sent as JSON. For `expect_continue`, see `Upload`. The response may
         end `grace_s` after the deadline of the client.
+
+        With `checks_revision`, the request names our `API_REVISION` unless the node has accepted it
+        on this connection. It is a parameter, so that even a node that knows no revisions refuses
+        the request before acting on it.
         """
         if isinstance(body, Mapping):
             body, headers = json.dumps(body).encode(), {"Content-Type": JSON_TYPE}
         limit_s = timeout_s + RESPONSE_GRACE_S if timeout_s else None
         target = _build_request_target(path, query)
+        revision = f"{'&' if '?' in target else '?'}api_revision={API_REVISION}"
         self.deadline.check(_SEND_ACTION)
         while True:
             deadline = ResponseDeadline(self.deadline, limit_s, grace_s)
             connection = self._pool.acquire() or self._open_connection()
             self._active.append(connection)
             self.uses_system_node = connection.uses_system_node
+            is_checked = checks_revision and not connection.has_our_revision
             try:
                 if self.is_aborted:
                     raise NodeUnreachable("the request was cancelled")
                 with map_connection_errors():
                     http_response = connection.send_request(
                         method,
-                        target,
+                        target + revision if is_checked else target,
                         body,
                         headers,
                         deadline,
@@ -490,6 +480,7 @@ class ControlClient:
             else:
                 response = ApiResponse(connection, http_response, self._release_connection)
                 if http_response.status < 400:
+                    connection.has_our_revision |= is_checked
                     return response
                 with closing(response):
                     parse_line(response.read()).get_result()

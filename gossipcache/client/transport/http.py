@@ -126,6 +126,8 @@ class HttpConnection:
         """Whether another request may follow the current response."""
         self.uses_system_node = False
         """Whether the peer is the system-wide node rather than the home's node."""
+        self.has_our_revision = False
+        """Whether the node has accepted a request that named our `API_REVISION`."""
         self._uid = os.geteuid()
         self.idle_since: float | None = None
         """When the connection was returned to the pool, or None if it is new."""

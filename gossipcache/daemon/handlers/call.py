@@ -13,6 +13,8 @@ class ApiCall:
     """The context of one control API request."""
 
     exchange: Exchange
+    query: dict[str, str]
+    """The query parameters that belong to the request's type."""
     node: Node
     home: Home
     is_admin: bool

@@ -33,7 +33,7 @@ async def import_task(
 ) -> results.ImportResult | None:
     """Import the request body, or the file descriptor that was sent with a JSON body."""
     exchange, node = call.exchange, call.node
-    headers, query = exchange.request.headers, exchange.request.query
+    headers, query = exchange.request.headers, call.query
     is_streamed = (
         headers.get("content-type", "").partition(";")[0].strip() == OCTET_STREAM_MEDIA_TYPE
     )

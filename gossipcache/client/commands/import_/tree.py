@@ -211,7 +211,6 @@ def _send_tree(
             request,
             is_tree=True,
             base=cache.base.decode(),
-            lists_denied_bits=tree.draft_listing.has_denied_bits,
         )
         parts = stack.enter_context(closing(_read_ahead(serialize())))
         if on_progress is None:
