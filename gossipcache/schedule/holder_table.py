@@ -446,8 +446,11 @@ class HolderTable:
 
 
 def _must_last(manifest: Manifest) -> bool:
-    """Return whether a user would miss this content. What a mirror fetches is only cached."""
-    return manifest.retention != "cache" and not is_internal(manifest.cid)
+    """Return whether a user would miss this content.
+
+    What a mirror fetches is only cached, and an empty file is all in its record.
+    """
+    return manifest.size > 0 and manifest.retention != "cache" and not is_internal(manifest.cid)
 
 
 def _flag_change(holder: _Holder, task_id: TaskId, record: RecordView | None) -> None:

@@ -313,18 +313,73 @@ def test_get_returns_same_read_only_directory_until_a_file_changes(cache: Cache)
     assert len(os.listdir(first.parent.parent)) == 2
 
 
-def test_get_lists_again_when_a_file_is_replaced_meanwhile(
-    cache: Cache, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    run_batch = ControlClient.run_batch
+@pytest.fixture
+def rewrites(cache: Cache, monkeypatch: pytest.MonkeyPatch) -> list[list[bytes]]:
+    """Provide a list. After each listing, `run/3/a` gets the contents of its next item."""
+    pending: list[list[bytes]] = []
+    iter_pages = ControlClient.iter_cluster_task_pages
 
-    def replace_first(client: ControlClient, *arguments: Any) -> Any:
-        cache.import_bytes(b"new", "run/3/a", replace=True)
-        return run_batch(client, *arguments)
+    def list_and_rewrite(client: ControlClient, *arguments: Any, **options: Any) -> Any:
+        pages = list(iter_pages(client, *arguments, **options))
+        for content in pending.pop(0) if pending else ():
+            cache.import_bytes(content, "run/3/a", replace=True)
+        return iter(pages)
 
-    monkeypatch.setattr(ControlClient, "run_batch", replace_first)
+    monkeypatch.setattr(ControlClient, "iter_cluster_task_pages", list_and_rewrite)
+    return pending
+
+
+def test_export_gives_listed_version_when_a_file_is_replaced_meanwhile(cache, rewrites) -> None:
+    rewrites.append([b"new"])
+    cache.export("run/3/", "out")
+    assert (read_tree("out"), cache.read("run/3/a")) == (FILES, b"new")
+
+
+def test_export_fails_without_last_file_when_listed_version_is_gone(cache, rewrites) -> None:
+    cache.import_bytes(b"done", "run/3/DONE")
+    rewrites.append([b"second", b"third"])
+    with pytest.raises(Conflict):
+        cache.export("run/3/", "out")
+    assert not Path("out/DONE").exists()
+
+
+def test_overwrite_removes_old_flag_before_the_other_files_change(cache, rewrites) -> None:
+    cache.import_bytes(b"", "run/3/_SUCCESS")
+    cache.export("run/3/", "out")
+    again = cache.export("run/3/", "out", overwrite=True, checksum=True)
+    assert (again.added, again.updated) == (0, 0)
+    cache.import_bytes(b"new", "run/3/a", replace=True)
+    rewrites.append([b"second", b"third"])
+    with pytest.raises(Conflict):
+        cache.export("run/3/", "out", overwrite=True)
+    assert not Path("out/_SUCCESS").exists()
+    cache.export("run/3/", "out", overwrite=True)
+    assert read_tree("out") == FILES | {"a": b"third", "_SUCCESS": b""}
+
+
+def test_replacing_copy_removes_old_flag_before_the_other_files_change(cache, rewrites) -> None:
+    cache.import_bytes(b"", "run/3/_SUCCESS")
+    cache.copy("run/3/", "best/")
+    cache.import_bytes(b"new", "run/3/inner/b", replace=True)
+    rewrites.append([b"rival"])
+    with pytest.raises(PartialFailure):
+        cache.copy("run/3/", "best/", replace=True)
+    assert (cache.read("best/a"), cache.exists("best/_SUCCESS")) == (b"a", False)
+    cache.copy("run/3/", "best/", replace=True)
+    assert read_tree(cache.get("best/")) == read_tree(cache.get("run/3/"))
+
+
+def test_get_lists_again_when_listed_version_is_gone(cache, rewrites) -> None:
+    rewrites.append([b"second", b"third"])
     path = cache.get("run/3/")
-    assert (read_tree(path), cache.get("run/3/")) == (FILES | {"a": b"new"}, path)
+    assert (read_tree(path), cache.get("run/3/")) == (FILES | {"a": b"third"}, path)
+
+
+def test_get_ends_when_a_file_keeps_changing(cache, rewrites) -> None:
+    rewrites += [[b"%d" % number, b"%d again" % number] for number in range(10)]
+    with pytest.raises(Conflict):
+        cache.get("run/3/")
+    assert len(rewrites) == 7
 
 
 def test_checkout_of_folder_lasts_as_long_as_its_files(cache: Cache) -> None:

@@ -130,7 +130,7 @@ def test_delete_prefix_sends_one_request_for_each_batch(daemon, monkeypatch) -> 
         daemon.put(f"run/{number}", b"data")
     with patch.object(daemon.node, "delete_many", wraps=daemon.node.delete_many) as delete_many:
         assert len(daemon.cache.delete_prefix("run/").deleted) == 5
-    assert [len(call.args[0]) for call in delete_many.call_args_list] == [3, 2]
+    assert [len(call.args[0]) for call in delete_many.call_args_list] == [1, 3, 1]  # Newest first.
     assert not daemon.cache.list("run/")
 
 

@@ -1,6 +1,7 @@
-"""Delete the tasks whose names start with a prefix, optionally sparing the newest ones."""
+"""Delete listed entries, such as those under a prefix that are not among its newest."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 
 from gossipcache.client.checkouts.cache import CheckoutCache
 from gossipcache.client.commands.batches import (
@@ -21,7 +22,16 @@ from gossipcache.errors import (
     from_code,
 )
 from gossipcache.model.results import ClusterEntry, DeleteResult, PrefixDeleteResult
+from gossipcache.model.write_order import (
+    describe_entry,
+    find_last_files,
+    get_folder,
+    has_completion_name,
+    iter_folders,
+    plan_stages,
+)
 from gossipcache.requests import (
+    DELETE_TIMEOUT_S,
     MAX_BATCH_ENTRIES,
     BatchDeleteRequest,
     ConfirmDeletionRequest,
@@ -29,6 +39,9 @@ from gossipcache.requests import (
     ResolveRequest,
     TaskQuery,
 )
+
+_Outcome = list[str] | GossipcacheError
+"""The nodes that have yet to drop their copies of a deleted entry, or why it has stayed."""
 
 
 def plan_deletion(client: ControlClient, prefix: str, keep_last: int) -> PrefixDeleteResult:
@@ -46,17 +59,25 @@ def plan_deletion(client: ControlClient, prefix: str, keep_last: int) -> PrefixD
 
 
 def run_deletion(
-    client: ControlClient, plan: PrefixDeleteResult, checkouts: CheckoutCache, timeout_s: float
+    client: ControlClient,
+    plan: PrefixDeleteResult,
+    checkouts: CheckoutCache,
+    timeout_s: float = DELETE_TIMEOUT_S,
+    *,
+    is_strict: bool = False,
 ) -> tuple[PrefixDeleteResult, GossipcacheError | None]:
     """Carry out `plan`, continuing after failures, and return the result and their summary.
 
     The holders confirm only at the end, because one that is asleep could use up the deadline.
+    For `is_strict`, see `DeleteRequest`.
     """
     deleted, kept = list[ClusterEntry](), list(plan.kept)
     errors: dict[tuple[str, str], GossipcacheError] = {}
     holders: set[str] = set()
-    outcomes = _delete_listed(client, plan, checkouts, timeout_s)
-    for task, outcome in zip(plan.deleted, outcomes, strict=True):
+    delete = partial(_delete_listed, client, plan, checkouts, timeout_s, is_strict=is_strict)
+    outcomes = _delete_in_order(plan.deleted, delete)
+    for task in plan.deleted:
+        outcome = outcomes[task]
         if isinstance(outcome, Conflict):  # It was written to after we listed it.
             kept.append(task)
         elif isinstance(outcome, GossipcacheError):
@@ -81,12 +102,56 @@ def run_deletion(
     return result, from_code(first.code, message, first.hint)
 
 
+def delete_entries(
+    client: ControlClient, plan: PrefixDeleteResult, checkouts: CheckoutCache, *, is_strict: bool
+) -> PrefixDeleteResult:
+    """Like `run_deletion`, but raise the summary of the failures."""
+    result, error = run_deletion(client, plan, checkouts, is_strict=is_strict)
+    if error is not None:
+        raise error
+    return result
+
+
+def _delete_in_order(
+    entries: Sequence[ClusterEntry], delete: Callable[[list[ClusterEntry]], list[_Outcome]]
+) -> dict[ClusterEntry, _Outcome]:
+    """Delete the last file of each folder first. If that stays, so do the files beside it."""
+    last_files = find_last_files((entry.last_change, entry.name) for entry in entries)
+    outcomes: dict[ClusterEntry, _Outcome] = {}
+    spared: dict[tuple[str, str], GossipcacheError] = {}
+    for stage in reversed(plan_stages(entries, describe_entry)):
+        for entry in stage:
+            folders = ((folder, entry.tag) for folder in iter_folders(entry.name))
+            if key := next(filter(spared.__contains__, folders), None):
+                outcomes[entry] = spared[key]
+        due = [entry for entry in stage if entry not in outcomes]
+        for entry, outcome in zip(due, delete(due), strict=True):
+            outcomes[entry] = outcome
+            if entry.name in last_files and _spares_folder(entry, outcome):
+                assert isinstance(outcome, GossipcacheError)
+                spared[get_folder(entry.name), entry.tag] = outcome
+    return outcomes
+
+
+def _spares_folder(last_file: ClusterEntry, outcome: _Outcome) -> bool:
+    if "/" not in last_file.name:  # The names at the top have nothing to do with each other.
+        return False
+    if isinstance(outcome, Conflict):  # A log is written again and again, and vouches for nothing.
+        return has_completion_name(last_file.name)
+    return isinstance(outcome, GossipcacheError)
+
+
 def _delete_listed(
-    client: ControlClient, plan: PrefixDeleteResult, checkouts: CheckoutCache, timeout_s: float
-) -> list[list[str] | GossipcacheError]:
-    """Delete the tasks, and return for each the nodes that have yet to drop their copies."""
-    tasks = plan.deleted
-    outcomes: dict[int, list[str] | GossipcacheError] = {}
+    client: ControlClient,
+    plan: PrefixDeleteResult,
+    checkouts: CheckoutCache,
+    timeout_s: float,
+    tasks: Sequence[ClusterEntry],
+    *,
+    is_strict: bool,
+) -> list[_Outcome]:
+    """Delete some `tasks` of `plan`, and return their outcomes in order."""
+    outcomes: dict[int, _Outcome] = {}
 
     def settle(task: ClusterEntry, outcome: DeleteResult | GossipcacheError) -> list[str]:
         others = []
@@ -112,7 +177,9 @@ def _delete_listed(
         try:
             if client.send(ResolveRequest(query)).digest != task.digest:
                 raise Conflict(f"cannot delete {task.name!r}: it was replaced")
-            result = client.send(DeleteRequest(query, timeout_s=timeout_s, no_wait=True))
+            result = client.send(
+                DeleteRequest(query, timeout_s=timeout_s, no_wait=True, strict=is_strict)
+            )
         except EntryNotFound as error:
             return settle(task, error)
         return settle(task, result)

@@ -27,7 +27,7 @@ from gossipcache.client.commands.export.command import build_export_request, exp
 from gossipcache.client.commands.export.member_paths import check_not_member
 from gossipcache.client.commands.folder_listing import Folder, list_folder, require_complete
 from gossipcache.client.commands.folders.copy import copy_folder
-from gossipcache.client.commands.folders.export import export_folder, is_small, make_hosts_error
+from gossipcache.client.commands.folders.export import export_folder, make_hosts_error
 from gossipcache.client.commands.folders.push import push_folder
 from gossipcache.client.commands.folders.stat import stat_folder
 from gossipcache.client.commands.import_.command import import_path
@@ -112,9 +112,12 @@ from gossipcache.requests import (
     Version,
 )
 from gossipcache.system.filesystem import ROOT_UID
+lazy from gossipcache.client.commands.folders.entry_exports import is_small
 lazy from gossipcache.client.commands.remote_export.command import RemoteExport
 lazy from gossipcache.client.commands.spread.command import import_spread
 
+MAX_FOLDER_RELISTINGS = 2
+"""How often `get` starts over because a file of the folder has changed."""
 _OPEN_MODES = ("rb", "wb", "xb", "r", "w", "x", "rt", "wt", "xt")
 
 
@@ -390,6 +393,7 @@ class Cache:
 
         Raises:
             EntryNotFound: If the entry does not exist.
+            Conflict: If a file of a folder is replaced faster than it can be read.
             NodeUnreachable: If no node with a copy is reachable.
             IntegrityError: If the content fails verification.
             NoSpace: If there is not enough disk space.
@@ -444,7 +448,7 @@ class Cache:
     def _get_folder(
         self, client: ControlClient, folder: Folder, progress: ProgressCallback | None
     ) -> Path:
-        while True:
+        for _ in range(MAX_FOLDER_RELISTINGS):
             try:
                 return self._check_out_folder(client, folder, progress)
             except FAILOVER_ERRORS:
@@ -453,6 +457,7 @@ class Cache:
                     folder = list_folder(client, folder.task)
                 if not folder.files or folder.compute_digest() == failed.compute_digest():
                     raise
+        return self._check_out_folder(client, folder, progress)
 
     def _check_out_folder(
         self, client: ControlClient, folder: Folder, progress: ProgressCallback | None
@@ -461,7 +466,7 @@ class Cache:
 
         def write(path: Path, *, link: bool = True) -> None:
             request = build_export_request(task, str(path), link=link, sync=True)
-            export_folder(client, folder, request, progress, is_pinned=True)
+            export_folder(client, folder, request, progress, is_staged=True)
 
         def find_role(entry: ClusterEntry) -> CopyRole | None:
             request = requests.ResolveRequest(folder.build_query(entry), copy_role=True)

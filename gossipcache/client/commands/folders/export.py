@@ -1,4 +1,4 @@
-"""Export a folder: its small files in batches, and the rest through the driver of an export.
+"""Export a folder, in the versions that its listing names.
 
 Each file appears atomically, but the folder does not. So we first check all that we can: the names,
 what is in their way, and the files that the output has already. An export that fails after that
@@ -8,14 +8,12 @@ keeps the files that it has written, and the next one goes on from there.
 import os
 import stat
 import time
-from collections.abc import Iterator, Sequence
-from functools import partial
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import PurePath
 
 from msgspec.structs import replace
 
-from gossipcache.client.commands.batches import export_small_files, run_until_failure
-from gossipcache.client.commands.export.command import export
 from gossipcache.client.commands.export.destination import (
     check_destination,
     is_regular_destination,
@@ -23,6 +21,7 @@ from gossipcache.client.commands.export.destination import (
 )
 from gossipcache.client.commands.export.turns import take_turn
 from gossipcache.client.commands.folder_listing import Folder
+from gossipcache.client.commands.folders.entry_exports import EntryExporter, EntryRequests, is_small
 from gossipcache.client.commands.folders.known_outputs import KnownOutputs
 from gossipcache.client.commands.folders.layout import (
     Layout,
@@ -36,19 +35,19 @@ from gossipcache.client.commands.folders.stat import check_cached
 from gossipcache.client.commands.new_directories import make_directory
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.client.transport.caller_errors import convert_os_error, mark_errors
-from gossipcache.errors import Conflict, GossipcacheError, NotFound, UsageError, use_basic_hints
+from gossipcache.errors import Conflict, UsageError
 from gossipcache.files.reserved_names import is_reserved_name
 from gossipcache.files.scratch import register_scratch
 from gossipcache.model.results import (
     ChangeAction,
-    ClusterEntry,
     DownloadSource,
     ExportResult,
     FileChange,
     ProgressCallback,
 )
 from gossipcache.model.units import format_truncated_list
-from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ExportRequest, ResolveRequest
+from gossipcache.model.write_order import describe_entry, list_completion_flags, plan_stages
+from gossipcache.requests import ExportRequest
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.paths import find_status, is_dir, is_present
 
@@ -59,12 +58,11 @@ def export_folder(
     request: ExportRequest,
     on_progress: ProgressCallback | None = None,
     *,
-    is_pinned: bool = False,
+    is_staged: bool = False,
 ) -> ExportResult:
     """Write the entries of `folder` below `request.path`. Raises the errors of `export`.
 
-    With `is_pinned`, an entry that was replaced since the listing raises `Conflict`. An interrupt
-    aborts `client`.
+    With `is_staged`, no reader sees the output before it is complete. An interrupt aborts `client`.
     """
     started = time.monotonic()
     _check_options(folder, request)
@@ -77,7 +75,7 @@ def export_folder(
     progress = FolderProgress("export", sum(member.entry.size for member in layout.members))
     try:
         with take_turn(client, request, on_progress):
-            update = _FolderUpdate(client, folder, layout, request, progress, is_pinned=is_pinned)
+            update = _FolderUpdate(client, folder, layout, request, progress, is_staged=is_staged)
             result = progress.run(client, update.run, on_progress)
     except OSError as error:
         raise convert_os_error(error) from error
@@ -116,14 +114,14 @@ class _FolderUpdate:
         request: ExportRequest,
         progress: FolderProgress,
         *,
-        is_pinned: bool,
+        is_staged: bool,
     ) -> None:
         self._client = client
         self._folder = folder
         self._layout = layout
         self._request = request
         self._progress = progress
-        self._is_pinned = is_pinned
+        self._is_staged = is_staged
         self._root = request.path
         self._results: dict[Member, ExportResult] = {}
 
@@ -141,12 +139,17 @@ class _FolderUpdate:
         kept = set()
         if not (request.checksum or request.sync):
             kept = set(filter(known.is_up_to_date, present))
+        if len(kept) < len(members):  # A flag may have to go while the others are written.
+            flags = set(list_completion_flags(member.entry for member in members))
+            kept = {member for member in kept if member.entry not in flags}
         for member in kept:
             self._add_result(member, _describe_file(member, action=None))
+        outdated = [member for member in present if member not in kept]
         try:
-            # Without `overwrite`, this finds the conflicts before any file is added.
-            self._export([member for member in present if member not in kept])
-            self._add(missing, new_directories)
+            if not request.overwrite:  # This finds the conflicts before any file is added.
+                self._export(outdated, EntryExporter.export_unordered)
+                outdated = []
+            self._write(outdated, missing, new_directories)
         finally:
             if not (request.dry_run or request.sync):
                 known.record([item for item in self._results.keys() - kept if is_small(item.entry)])
@@ -181,55 +184,39 @@ class _FolderUpdate:
             raise _make_obstacle_error(path, "a file")
         return True
 
-    def _add(self, members: Sequence[Member], directories: Sequence[str]) -> None:
-        """Create what the output lacks."""
+    def _write(
+        self, outdated: Sequence[Member], missing: Sequence[Member], directories: Sequence[str]
+    ) -> None:
         if self._request.dry_run:
-            for member in members:
+            for member in missing:
                 if member.entry.kind != "tree":
                     self._add_result(member, _describe_file(member, action="added"))
-            self._export([member for member in members if member.entry.kind == "tree"])
+            trees = [member for member in missing if member.entry.kind == "tree"]
+            self._export([*outdated, *trees], EntryExporter.export_unordered)
             return
         masks, paths = derive_directory_masks(self._layout.members), ("", *directories)
         for path in paths:  # A machine that shares the disk may be faster.
             make_directory(self._root / path, masks.get(path, 0))
         if self._request.sync:
             OsDisk().sync_all({(self._root / path).parent for path in paths})
-        self._export(members)
+        run = _export_newest_first if self._is_staged else EntryExporter.export
+        self._export([*outdated, *missing], run)
 
-    def _export(self, members: Sequence[Member]) -> None:
-        small = [member for member in members if is_small(member.entry)]
-        if small and not self._request.dry_run:
-            with register_scratch(self._client.home, self._root) as token:
-                requests = list(map(self._build_request, small))
-                export_small_files(self._client, requests, partial(self._take, small), token)
-        # That includes the failures of a batch, for each of which the driver has the right error.
-        remaining = [member for member in members if member not in self._results]
-        run_until_failure(self._client, remaining, self._export_alone)
-
-    def _take(
-        self, members: Sequence[Member], index: int, outcome: ExportResult | GossipcacheError
+    def _export(
+        self, members: Sequence[Member], run: Callable[[EntryExporter, EntryRequests], None]
     ) -> None:
-        member = members[index]
-        if isinstance(outcome, ExportResult) and not self._is_outdated(member, outcome):
-            self._add_result(member, outcome)
-
-    def _export_alone(self, member: Member) -> None:
-        request = self._build_request(member)
-        try:
-            with use_basic_hints():  # Some of the others advise `delete`.
-                result = export(self._client, request, partial(self._progress.update, member.entry))
-        except NotFound:
-            if not member.path_filter.has_patterns:
-                raise
-            self._client.send(ResolveRequest(request.task))  # If it exists, nothing in it matches.
-            self._progress.finish(member.entry)
+        if not members:
             return
-        if self._is_outdated(member, result):
-            raise Conflict(f"cannot read {member.entry.name!r}: it keeps changing", "try again")
-        self._add_result(member, result)
-
-    def _is_outdated(self, member: Member, result: ExportResult) -> bool:
-        return self._is_pinned and result.digest != member.entry.digest
+        scratch: AbstractContextManager[str] = nullcontext("")
+        if not self._request.dry_run:
+            scratch = register_scratch(self._client.home, self._root)
+        with scratch as token:
+            exporter = EntryExporter(self._client, token, self._progress.update)
+            try:
+                run(exporter, {member.entry: self._build_request(member) for member in members})
+            finally:
+                done = (member for member in members if member.entry in exporter.results)
+                self._results |= {member: exporter.results[member.entry] for member in done}
 
     def _add_result(self, member: Member, result: ExportResult) -> None:
         self._results[member] = result
@@ -237,17 +224,12 @@ class _FolderUpdate:
 
     def _build_request(self, member: Member) -> ExportRequest:
         request = self._request
-        # A batch takes neither `link` nor `local`. As in a directory, only large files are linked,
-        # and `check_cached` has found the small ones. The client's deadline is the timeout.
-        is_batched = is_small(member.entry)
         return replace(
             request,
             task=self._folder.build_query(member.entry),
             path=self._root / member.path,
             path_filter=member.path_filter,
-            link=request.link and not is_batched,
-            local=request.local and not is_batched,
-            timeout_s=None,
+            timeout_s=None,  # The client's deadline is the timeout.
             create_parents=request.dry_run,
         )
 
@@ -301,9 +283,10 @@ class _FolderUpdate:
             yield f"{self._root} also has files that are not in the folder: {listed}"
 
 
-def is_small(entry: ClusterEntry) -> bool:
-    """Return whether an entry may be exported in a batch. It is never linked."""
-    return entry.kind == "file" and entry.size <= MAX_BATCHED_FILE_BYTES
+def _export_newest_first(exporter: EntryExporter, requests: EntryRequests) -> None:
+    """Start with the files that are likeliest to be replaced before we have read them."""
+    for stage in reversed(plan_stages(requests, describe_entry)):
+        exporter.export_unordered({entry: requests[entry] for entry in stage})
 
 
 def _describe_file(member: Member, *, action: ChangeAction | None) -> ExportResult:

@@ -1,6 +1,7 @@
 """Describe a folder, and find out whether all of its files can be read."""
 
 import math
+from collections.abc import Sequence
 
 from gossipcache.client.checkouts.cache import look_up_tasks
 from gossipcache.client.commands.folder_listing import (
@@ -15,7 +16,7 @@ from gossipcache.errors import EntryNotFound, FolderUnavailable
 from gossipcache.model.hints import format_command
 from gossipcache.model.results import ClusterEntry, HolderProbe, LocalCopy, StatResult
 from gossipcache.model.units import format_count, format_truncated_list
-from gossipcache.requests import StatRequest
+from gossipcache.requests import StatRequest, TaskQuery
 
 RELIST_INTERVAL_S = 0.5
 
@@ -50,6 +51,15 @@ def stat_folder(client: ControlClient, folder: Folder, request: StatRequest) -> 
     if result.unavailable:
         raise _make_unavailable_error(result)
     return result
+
+
+def check_available(client: ControlClient, entries: Sequence[ClusterEntry]) -> None:
+    """Raise `NodeUnreachable` unless each of the listed `entries` has a reachable copy."""
+    probe = probe_holders(client, entries)
+    for entry in entries:
+        if not _count_reachable_copies(entry, probe):
+            # The listing may predate an announcement. This waits for one, or explains the loss.
+            client.send(StatRequest(TaskQuery(entry.name, entry.tag)))
 
 
 def check_cached(client: ControlClient, folder: Folder) -> None:
