@@ -18,7 +18,7 @@ from urllib.parse import urlsplit
 from gossipcache import Cache
 from gossipcache.admin.admission import request_admission
 from gossipcache.auth.invites import parse_invite_token
-from gossipcache.files.stat_cache_files import StatCacheFile
+from gossipcache.files.stat_cache_files import DeleteRecordFile, StatCacheFile
 from gossipcache.home.directory import Home
 from gossipcache.home.identity import ensure_node_key_seed
 from gossipcache.home.node_lock import parse_ready_line, read_running_node
@@ -176,7 +176,7 @@ class _Recorder:
         home, output = Home(self._machine.home), self._directory / "output"
         self._machine.run("export", "me/created", output, "--tag", "tag")
         digest = self._machine.run("import", output)["digest"]
-        exported = StatCacheFile(home, "export", output).load()
+        exported = DeleteRecordFile(home, output).load()
         self._found["stat cache of an export"] = [
             exported.cid,
             *map(os.fsdecode, exported.top_names),
