@@ -10,9 +10,9 @@ from math import inf
 from typing import NamedTuple
 
 from msgspec.structs import replace
+from sortedcontainers import SortedList
 
 from gossipcache.dht.records.acceptor import Acceptor, get_replicas
-from gossipcache.dht.records.sorted_names import Name, SortedNames
 from gossipcache.dht.records.task_record import TaskRecord, decode_record
 from gossipcache.model.ids import NODE_ID_BYTES, BlobId, NodeId, TaskId, derive_task_id
 from gossipcache.model.modes import get_mask
@@ -37,6 +37,8 @@ _SUMMARY_CACHE_SIZE = 4096
 _ROW_OVERHEAD_BYTES = 192
 """An upper bound on the encoded size of a listed task, excluding its name and holders."""
 
+Name = tuple[str, str]
+"""A task's cid and tag."""
 HolderFinder = Callable[[TaskId, BlobId, int], Sequence[NodeId]]
 """Returns the nodes that have a complete copy of a task's blob, given its number of pieces."""
 
@@ -62,9 +64,9 @@ class NameTable:
     ) -> None:
         self._get_offer = get_offer
         self._acceptor = acceptor
-        self._entries = SortedNames()
+        self._entries = SortedList()
         """The names to list. Deleted tasks are removed lazily, when a listing encounters them."""
-        self._tombstones = SortedNames()
+        self._tombstones = SortedList()
         """The names of deleted tasks. Purged ones are removed lazily."""
         self._tombstone_names: dict[TaskId, Name] = {}
         self._ends_at: dict[TaskId, float] = {}
@@ -80,8 +82,9 @@ class NameTable:
         """Return whether no record, even of a deletion, has a name below `folder`."""
         if self._acceptor.unprocessed_keys:
             return False
-        prefix = f"{folder}/"
-        return not (self._entries.has_prefix(prefix) or self._tombstones.has_prefix(prefix))
+        # "0" is the character that follows the slash.
+        first, end = (f"{folder}/",), (f"{folder}0",)
+        return not any(any(names.irange(first, end)) for names in (self._entries, self._tombstones))
 
     def list_ended(self, before_s: float) -> list[TaskId]:
         """Return the tasks that were deleted or expired before the Unix time `before_s`."""
@@ -99,8 +102,6 @@ class NameTable:
             record = decode_record(registers[key].value)
             if record is not None:
                 self._add_record(key, record)
-        self._entries.merge_if_worthwhile()
-        self._tombstones.merge_if_worthwhile()
         if not unprocessed:
             unprocessed.clear()  # Deleting keys does not shrink a dict.
         return bool(unprocessed)
@@ -126,7 +127,9 @@ class NameTable:
         self.add_name(manifest)
 
     def add_name(self, manifest: Manifest) -> None:
-        self._entries.add((manifest.cid, manifest.tag))
+        name = manifest.cid, manifest.tag
+        if name not in self._entries:
+            self._entries.add(name)
 
     def list_page(
         self,
@@ -135,8 +138,10 @@ class NameTable:
         get_holders: HolderFinder,
     ) -> ListTasksResponse:
         """Return the next tasks in name order, as many as fit in one message."""
-        after = None if message.after is None else (message.after.cid, message.after.tag)
-        following = self._entries.list_from(message.prefix, after, MAX_SCANNED_PER_PAGE + 1)
+        start = self._entries.bisect_left((message.prefix,))
+        if message.after is not None:
+            start = max(start, self._entries.bisect_right((message.after.cid, message.after.tag)))
+        following: list[Name] = self._entries[start : start + MAX_SCANNED_PER_PAGE + 1]
         scanned = following[:MAX_SCANNED_PER_PAGE]
         last = scanned[-1] if len(following) > len(scanned) else None
         previous: Name | None = None

@@ -1,8 +1,9 @@
 """Find a store's tasks by the start of their names. The catalog is keyed by a hash of the name."""
 
 import threading
-from bisect import bisect_left, insort
 from collections.abc import Iterable
+
+from sortedcontainers import SortedList
 
 from gossipcache.model.ids import TASK_ID_BYTES, TaskId
 from gossipcache.transfer.store.rows import Reference
@@ -20,7 +21,7 @@ class NameIndex:
     def __init__(self, references: Iterable[Reference] = ()) -> None:
         """Create an index from one reference of each task."""
         self._lock = threading.Lock()
-        self._keys = sorted(map(_build_key, references))
+        self._keys = SortedList(map(_build_key, references))
 
     def replace(self, old: Reference | None, new: Reference | None) -> None:
         """Follow a change of the reference that represents a task."""
@@ -29,17 +30,15 @@ class NameIndex:
             return
         with self._lock:
             if old_key:
-                del self._keys[bisect_left(self._keys, old_key)]
+                self._keys.remove(old_key)
             if new_key:
-                insort(self._keys, new_key)
+                self._keys.add(new_key)
 
     def list_tasks(self, prefix: str) -> list[TaskId]:
         """Return the tasks whose name starts with `prefix`."""
         start = _encode(prefix)
         with self._lock:
-            keys = self._keys[
-                bisect_left(self._keys, start) : bisect_left(self._keys, start + _END)
-            ]
+            keys = list(self._keys.irange(start, start + _END))
         return [TaskId(key[-TASK_ID_BYTES:]) for key in keys]
 
 
