@@ -78,12 +78,12 @@ class NameTable:
         """Whether any task has the retention "indexed"."""
         return any(key in self._acceptor.registers for key in self._index_members)
 
-    def is_vacant(self, folder: str) -> bool:
-        """Return whether no record, even of a deletion, has a name below `folder`."""
+    def is_vacant(self, subtree: str) -> bool:
+        """Return whether no record, even of a deletion, has a name below `subtree`."""
         if self._acceptor.unprocessed_keys:
             return False
         # "0" is the character that follows the slash.
-        first, end = (f"{folder}/",), (f"{folder}0",)
+        first, end = (f"{subtree}/",), (f"{subtree}0",)
         return not any(any(names.irange(first, end)) for names in (self._entries, self._tombstones))
 
     def list_ended(self, before_s: float) -> list[TaskId]:

@@ -8,8 +8,9 @@
                               <-       RecallLeaseRequest
     RecallLeaseResponse       ->
 
-A lease covers a folder: one name, and all names that continue it with a slash, under any tag. It
-lasts 1.5 s. A scheduler that does not know these messages grants nothing, and owes nothing.
+A lease covers a subtree: one name, and all names that continue it with a slash, under any tag. It
+lasts 1.5 s. The field `folder` has the name at its root. A scheduler that does not know these
+messages grants nothing, and owes nothing.
 """
 
 from typing import Annotated
@@ -37,9 +38,9 @@ class ReadLeaseRequest(Message, frozen=True, kw_only=True, tag="lease_folder"):
 class ReadLeaseResponse(Message, frozen=True, kw_only=True, tag="folder_leased"):
     """A grant.
 
-    A renewal has the same `grant_id` only if neither the folder nor `ring` has changed at the
+    A renewal has the same `grant_id` only if neither the subtree nor `ring` has changed at the
     scheduler, even if the lease has lapsed meanwhile. `is_vacant` means that the scheduler has no
-    record of a name below the folder, not even a deleted one. `wall_s` is its Unix time.
+    record of a name below the subtree, not even a deleted one. `wall_s` is its Unix time.
     """
 
     grant_id: Nonce

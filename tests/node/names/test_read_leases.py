@@ -84,7 +84,7 @@ def test_few_reads_ask_for_no_lease():
     run_in_cluster(test)
 
 
-def test_lease_covers_many_folders_that_are_each_read_rarely():
+def test_lease_covers_many_subtrees_that_are_each_read_rarely():
     async def test(world):
         names = [f"set/class-{number}/image" for number in range(40)]
         await world.import_many("n0", names, 10)
@@ -146,7 +146,7 @@ def test_lease_ends_during_a_suspend():
 
 
 @pytest.mark.parametrize("is_replaced", [False, True])
-def test_lapsed_lease_keeps_reads_only_if_folder_is_unchanged(is_replaced):
+def test_lapsed_lease_keeps_reads_only_if_subtree_is_unchanged(is_replaced):
     async def test(world):
         await world.import_many("n0", ["set/a", "set/b", "set/c"], 10)
         for name in ["set/a", "set/b", "set/c"] * MIN_READS:
@@ -285,7 +285,7 @@ def test_wait_for_dead_reader_does_not_delay_failover_of_next_write():
     run_in_cluster(test)
 
 
-def test_write_waits_once_when_reader_is_slow_and_asks_for_parent_folders():
+def test_write_waits_once_when_reader_is_slow_and_asks_for_parent_subtrees():
     async def test(world):
         names = [f"a/b/c/d/e/{number}" for number in range(20)]
 
@@ -312,7 +312,7 @@ def test_write_waits_once_when_reader_is_slow_and_asks_for_parent_folders():
     run_in_cluster(test, nodes=2)
 
 
-def test_folder_is_not_vacant_while_a_deletion_in_it_is_recorded():
+def test_subtree_is_not_vacant_while_a_deletion_in_it_is_recorded():
     async def test(world):
         await put(world, "tree/0", b"a")
         await world.delete("n0", "tree/0")

@@ -1,9 +1,9 @@
 """Read leases (Gray and Cheriton, 1989), with which a hit needs no network.
 
-A lease makes the answers of a quorum read last. It covers a *folder*: one name, and all names
+A lease makes the answers of a quorum read last. It covers a *subtree*: one name, and all names
 below it.
 
-1. A node that reads a folder often asks every scheduler for a grant (`holder`).
+1. A node that reads a subtree often asks every scheduler for a grant (`holder`).
 2. It goes on reading from a quorum. If all *voters* of a read had granted before it began, the node
    keeps the result.
 3. Before a scheduler says anything that contradicts its vote, it recalls its grant, and waits until
@@ -12,7 +12,7 @@ below it.
 Why this is safe
 ----------------
 An acceptor's vote on a record depends on its register and on its ring, and on nothing else. So it
-recalls before it accepts another value in the folder, and before it helps another ring with an
+recalls before it accepts another value in the subtree, and before it helps another ring with an
 accept, a state transfer or a ring exchange. To all other schedulers, the voters then look as if
 they would still give the same answer. Paxos commits no other value while a quorum would do that.
 So a kept result is what a quorum read would return at this moment.
@@ -20,8 +20,8 @@ So a kept result is what a quorum read would return at this moment.
 It matters that the voters are grantors. A write may have reached one grantor before its grant. If
 a scheduler without a grant could outvote that one, it could later complete the write unnoticed.
 
-A path inside a directory needs no read of its own if the folder is *vacant*. The grantors include a
-quorum of every replica set, and none of them has a record below the folder. That is the same vote,
+A path inside a directory needs no read of its own if the subtree is *vacant*. The grantors include
+a quorum of every replica set, and none of them has a record below its root. That is the same vote,
 for all of those names at once.
 
 What could break it

@@ -25,8 +25,8 @@ from gossipcache.system.metrics import Metrics
 MAX_GRANTS = 16_384
 EXPIRED_GRANT_TTL_S = 3600.0
 """How long an expired grant can be renewed, so that its holder keeps what it knows."""
-FOLDER_PAUSE_S = 2 * READ_LEASE_S
-"""The folders of a write get no grant for this long after a recall, so that few writes need one."""
+SUBTREE_PAUSE_S = 2 * READ_LEASE_S
+"""A recalled subtree gets no grant for this long, so that few writes need a recall."""
 RECALL_RETRY_INTERVAL_S = 0.15
 
 RingId = tuple[int, int]
@@ -41,9 +41,9 @@ class Lessee(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class Grant:
-    """The promise to tell `lessee` before anything in `folder` changes."""
+    """The promise to tell `lessee` before anything in `subtree` changes."""
 
-    folder: str
+    subtree: str
     lessee: Lessee
     grant_id: bytes
     expires_at: float = -inf
@@ -60,9 +60,9 @@ class LeaseGrantor:
         self._metrics = metrics
         self._entropy = entropy
         self._ring_id: RingId = (0, 0)
-        self._by_folder: dict[str, dict[Lessee, Grant]] = {}
+        self._by_subtree: dict[str, dict[Lessee, Grant]] = {}
         self._by_expiry: OrderedDict[Grant, None] = OrderedDict()
-        self._paused_folders = TTLCache[str, None](MAX_GRANTS, FOLDER_PAUSE_S, trio.current_time)
+        self._paused_subtrees = TTLCache[str, None](MAX_GRANTS, SUBTREE_PAUSE_S, trio.current_time)
         self._silent_nodes = FIFOCache[NodeId, None](MAX_GRANTS)
         """The nodes that have let a write wait, and have not confirmed a recall since."""
         self._paused_until = -inf
@@ -79,7 +79,7 @@ class LeaseGrantor:
         return trio.current_time() < self._bound_until
 
     def assume_forgotten_grants(self) -> None:
-        """Act as if an earlier process had just granted a lease on every folder."""
+        """Act as if an earlier process had just granted a lease on every subtree."""
         self.forgotten_until = self._bound_until = trio.current_time() + READ_LEASE_S
 
     async def probe_if_silent(self, lessee: Lessee) -> None:
@@ -87,10 +87,10 @@ class LeaseGrantor:
         if lessee.node not in self._silent_nodes:
             return
         with trio.move_on_after(READ_LEASE_S):
-            if await self._ask_to_return(lessee, folder=""):
+            if await self._ask_to_return(lessee, subtree=""):
                 self._silent_nodes.pop(lessee.node, None)
 
-    def grant(self, lessee: Lessee, folder: str, ring_id: RingId) -> bytes:
+    def grant(self, lessee: Lessee, subtree: str, ring_id: RingId) -> bytes:
         """Grant or renew a lease, and return the ID of the grant. Raises `Busy`."""
         if ring_id != self._ring_id:
             self._remove_expired(trio.current_time())
@@ -99,9 +99,9 @@ class LeaseGrantor:
             self._ring_id = ring_id
         if lessee.node in self._silent_nodes:
             raise Busy("cannot grant a lease: the node does not confirm recalls")
-        if folder in self._paused_folders or trio.current_time() < self._paused_until:
+        if subtree in self._paused_subtrees or trio.current_time() < self._paused_until:
             raise Busy("cannot grant a lease: one was recalled a moment ago")
-        grant = self._by_folder.get(folder, {}).get(lessee) or self._add_grant(lessee, folder)
+        grant = self._by_subtree.get(subtree, {}).get(lessee) or self._add_grant(lessee, subtree)
         if grant.is_recalled:
             self._remove_if_expired(grant)  # The write that recalled it has been cancelled.
             raise Busy("cannot renew the lease: it is being recalled")
@@ -109,13 +109,13 @@ class LeaseGrantor:
         self._by_expiry.move_to_end(grant)
         return grant.grant_id
 
-    def _add_grant(self, lessee: Lessee, folder: str) -> Grant:
+    def _add_grant(self, lessee: Lessee, subtree: str) -> Grant:
         if len(self) >= MAX_GRANTS:
             self._remove_if_expired(next(iter(self._by_expiry)))
         if len(self) >= MAX_GRANTS:
             raise Busy("cannot grant a lease: too many are in force")
-        grant = Grant(folder, lessee, self._entropy(NONCE_BYTES))
-        self._by_folder.setdefault(folder, {})[lessee] = grant
+        grant = Grant(subtree, lessee, self._entropy(NONCE_BYTES))
+        self._by_subtree.setdefault(subtree, {})[lessee] = grant
         self._by_expiry[grant] = None
         return grant
 
@@ -126,18 +126,18 @@ class LeaseGrantor:
         """
         if not self:
             return False
-        folders = {
-            folder: None for name in changed_names for folder in (name, *list_parent_names(name))
+        subtrees = {
+            subtree: None for name in changed_names for subtree in (name, *list_parent_names(name))
         }
         is_other_ring = ring_id != self._ring_id
-        grants = list(self._by_expiry) if is_other_ring else self._list_grants(folders)
+        grants = list(self._by_expiry) if is_other_ring else self._list_grants(subtrees)
         for grant in grants:
             self._remove_if_expired(grant)
         in_force = [grant for grant in grants if grant in self._by_expiry]
         if not in_force:
             return False
         # Otherwise a reader could get another lease meanwhile, and the request would wait again.
-        self._paused_folders.update(folders)
+        self._paused_subtrees.update(subtrees)
         if is_other_ring:
             self._paused_until = trio.current_time() + READ_LEASE_S
         for grant in in_force:
@@ -145,13 +145,15 @@ class LeaseGrantor:
         await for_each_concurrent(in_force, self._recall_one)
         return True
 
-    def _list_grants(self, folders: Iterable[str]) -> list[Grant]:
-        return [grant for folder in folders for grant in self._by_folder.get(folder, {}).values()]
+    def _list_grants(self, subtrees: Iterable[str]) -> list[Grant]:
+        return [
+            grant for subtree in subtrees for grant in self._by_subtree.get(subtree, {}).values()
+        ]
 
     async def _recall_one(self, grant: Grant) -> None:
         with trio.move_on_at(grant.expires_at) as wait:
             while grant in self._by_expiry:
-                if await self._ask_to_return(grant.lessee, grant.folder):
+                if await self._ask_to_return(grant.lessee, grant.subtree):
                     break
                 # A failure proves nothing: the holder may be alive behind a broken connection.
                 await trio.sleep(RECALL_RETRY_INTERVAL_S)
@@ -164,8 +166,8 @@ class LeaseGrantor:
         else:
             self._metrics.read_leases_returned.inc()
 
-    async def _ask_to_return(self, lessee: Lessee, folder: str) -> bool:
-        request = RecallLeaseRequest(folder=folder, process=lessee.process)
+    async def _ask_to_return(self, lessee: Lessee, subtree: str) -> bool:
+        request = RecallLeaseRequest(folder=subtree, process=lessee.process)
         with suppress(GossipcacheError):
             await self._rpc.request(lessee.node, request, RecallLeaseResponse, inf)
             return True
@@ -185,7 +187,7 @@ class LeaseGrantor:
 
     def _remove(self, grant: Grant) -> None:
         del self._by_expiry[grant]
-        grants = self._by_folder[grant.folder]
+        grants = self._by_subtree[grant.subtree]
         del grants[grant.lessee]
         if not grants:
-            del self._by_folder[grant.folder]
+            del self._by_subtree[grant.subtree]

@@ -40,7 +40,7 @@ MAX_KEPT_READS = 200_000
 
 @dataclass(eq=False, slots=True)
 class ReadLease:
-    """The grants for one folder. A lease whose grants change is replaced, and is void for good."""
+    """The grants for one subtree. A lease whose grants change is replaced, and is void for good."""
 
     grant_ids: Mapping[NodeId, bytes]
     is_vacant: bool
@@ -55,7 +55,7 @@ class ReadLease:
 
 @dataclass
 class LeaseHolder:
-    """Keeps leases on the folders that this node reads often, and the reads that they cover."""
+    """Keeps leases on the subtrees that this node reads often, and the reads that they cover."""
 
     env: Env
     rpc: RpcTransport
@@ -70,7 +70,7 @@ class LeaseHolder:
         self._requests: dict[str, trio.CancelScope] = {}
         self._read_counts: Counter[str] = Counter()
         self._counts_expire_at = -inf
-        self._paused_folders = TTLCache[str, None](MAX_LEASES, RETRY_PAUSE_S, trio.current_time)
+        self._paused_subtrees = TTLCache[str, None](MAX_LEASES, RETRY_PAUSE_S, trio.current_time)
         self._old_schedulers = TTLCache[NodeId, None](
             MAX_LEASES, OLD_SCHEDULER_PAUSE_S, trio.current_time
         )
@@ -85,14 +85,14 @@ class LeaseHolder:
     def find_lease(self, name: str) -> ReadLease | None:
         """Return the narrowest lease in force that covers `name`."""
         now = self.env.boot_time()
-        for folder in (name, *list_parent_names(name)):
-            lease = self._find_in_force(folder, now)
+        for subtree in (name, *list_parent_names(name)):
+            lease = self._find_in_force(subtree, now)
             if lease is not None:
                 return lease
         return None
 
-    def _find_in_force(self, folder: str, now: float) -> ReadLease | None:
-        lease = self._leases.get(folder)
+    def _find_in_force(self, subtree: str, now: float) -> ReadLease | None:
+        lease = self._leases.get(subtree)
         return lease if lease is not None and lease.is_in_force(now) else None
 
     def keep_read(self, lease: ReadLease, task_id: TaskId, read: Confirmed) -> None:
@@ -109,62 +109,62 @@ class LeaseHolder:
             return kept_hash is None
         return kept_hash == signed.hash and not signed.manifest.is_expired(lease.ends_by_wall_s)
 
-    def is_vacant(self, folder: str) -> bool:
-        """Return whether a quorum read would find no name below `folder` now."""
-        lease = self._find_in_force(folder, self.env.boot_time())
+    def is_vacant(self, subtree: str) -> bool:
+        """Return whether a quorum read would find no name below `subtree` now."""
+        lease = self._find_in_force(subtree, self.env.boot_time())
         return lease is not None and lease.is_vacant
 
     # Getting leases
 
-    def count_read(self, folders: Sequence[str]) -> None:
-        """Count a read that a lease on any of `folders`, narrowest first, would have covered.
+    def count_read(self, subtrees: Sequence[str]) -> None:
+        """Count a read that a lease on any of `subtrees`, narrowest first, would have covered.
 
-        The narrowest folder that is read often gets a lease, because fewer writes disturb it.
+        The narrowest subtree that is read often gets a lease, because fewer writes disturb it.
         """
         now = self.env.boot_time()
         if now >= self._counts_expire_at:
             self._read_counts.clear()
             self._counts_expire_at = now + READ_LEASE_S
-        for folder in folders:
-            if folder in self._requests:
+        for subtree in subtrees:
+            if subtree in self._requests:
                 return
-            lease = self._find_in_force(folder, now)
+            lease = self._find_in_force(subtree, now)
             if lease is not None:
-                self._read_counts[folder] += 1
+                self._read_counts[subtree] += 1
                 if lease.expires_at - now < USABLE_S / 2:
-                    self._request_if_worthwhile(folder)
+                    self._request_if_worthwhile(subtree)
                 return
-        for folder in folders:
-            self._read_counts[folder] += 1
-            if self._request_if_worthwhile(folder):
+        for subtree in subtrees:
+            self._read_counts[subtree] += 1
+            if self._request_if_worthwhile(subtree):
                 return
 
-    def _request_if_worthwhile(self, folder: str) -> bool:
-        if self._read_counts[folder] < MIN_READS or folder in self._paused_folders:
+    def _request_if_worthwhile(self, subtree: str) -> bool:
+        if self._read_counts[subtree] < MIN_READS or subtree in self._paused_subtrees:
             return False
         schedulers = self.list_schedulers()
-        if self._read_counts[folder] < len(schedulers):
+        if self._read_counts[subtree] < len(schedulers):
             return False  # A lease would cost more requests than it saves.
-        del self._read_counts[folder]
-        self.background.start_soon("a request for a lease", self._request, folder, schedulers)
-        self._requests[folder] = trio.CancelScope()
+        del self._read_counts[subtree]
+        self.background.start_soon("a request for a lease", self._request, subtree, schedulers)
+        self._requests[subtree] = trio.CancelScope()
         return True
 
-    async def _request(self, folder: str, schedulers: Sequence[NodeId]) -> None:
+    async def _request(self, subtree: str, schedulers: Sequence[NodeId]) -> None:
         grants: dict[NodeId, ReadLeaseResponse] = {}
-        request = ReadLeaseRequest(folder=folder, process=self._process)
+        request = ReadLeaseRequest(folder=subtree, process=self._process)
         asked = [node for node in schedulers if node not in self._old_schedulers]
         expires_at = self.env.boot_time() + USABLE_S
         try:
-            with self._requests[folder] as scope:
+            with self._requests[subtree] as scope:
                 scope.deadline = trio.current_time() + USABLE_S
                 await for_each_concurrent(asked, partial(self._ask_for_grant, request, grants))
         finally:
-            del self._requests[folder]
+            del self._requests[subtree]
         if scope.cancel_called or not _are_grants_sufficient(grants):
-            self._paused_folders[folder] = None
+            self._paused_subtrees[subtree] = None
         else:
-            self._install(folder, grants, expires_at)
+            self._install(subtree, grants, expires_at)
 
     async def _ask_for_grant(
         self, request: ReadLeaseRequest, grants: dict[NodeId, ReadLeaseResponse], node: NodeId
@@ -177,21 +177,21 @@ class LeaseHolder:
             pass  # The others may be enough.
 
     def _install(
-        self, folder: str, grants: Mapping[NodeId, ReadLeaseResponse], expires_at: float
+        self, subtree: str, grants: Mapping[NodeId, ReadLeaseResponse], expires_at: float
     ) -> None:
         grant_ids = {node: grant.grant_id for node, grant in grants.items()}
-        lease = self._end_lease(folder)
+        lease = self._end_lease(subtree)
         if lease is None or lease.grant_ids != grant_ids:
             lease = ReadLease(grant_ids, all(grant.is_vacant for grant in grants.values()))
         lease.expires_at = expires_at
         # A grantor rounds its time down to a whole second.
         lease.ends_by_wall_s = max(grant.wall_s for grant in grants.values()) + 1 + READ_LEASE_S
-        self._leases[folder] = lease
+        self._leases[subtree] = lease
         if len(self._leases) > MAX_LEASES:
             self._end_lease(next(iter(self._leases)))
 
-    def _end_lease(self, folder: str) -> ReadLease | None:
-        lease = self._leases.pop(folder, None)
+    def _end_lease(self, subtree: str) -> ReadLease | None:
+        lease = self._leases.pop(subtree, None)
         if lease is not None:
             lease.expires_at = -inf
         return lease
@@ -200,7 +200,7 @@ class LeaseHolder:
         if message.process != self._process:
             raise NotPermitted("cannot return the lease: another process has it")
         self._end_lease(message.folder)
-        self._paused_folders[message.folder] = None
+        self._paused_subtrees[message.folder] = None
         if message.folder in self._requests:
             self._requests[message.folder].cancel()
         return RecallLeaseResponse()

@@ -40,13 +40,13 @@ class LeaseServer:
         if self.acceptor.state.may_have_leases:
             self.grantor.assume_forgotten_grants()
 
-    async def grant(self, lessee: Lessee, folder: str) -> ReadLeaseResponse:
+    async def grant(self, lessee: Lessee, subtree: str) -> ReadLeaseResponse:
         """Grant or renew a lease. The acceptor must be ready to vote. Raises `Busy`."""
         ring = self.acceptor.ring
         response = ReadLeaseResponse(
-            grant_id=self.grantor.grant(lessee, folder, ring.ring_id),
+            grant_id=self.grantor.grant(lessee, subtree, ring.ring_id),
             ring=ring,
-            is_vacant=self.names.is_vacant(folder),
+            is_vacant=self.names.is_vacant(subtree),
             wall_s=int(self.wall_time()),
         )
         if lessee.node != self.acceptor.me:  # Our own leases end with this process.
