@@ -10,6 +10,8 @@ from functools import partial
 from html import escape
 from urllib.parse import quote, unquote, urlsplit
 
+import trio
+from cachetools import TTLCache
 from msgspec.structs import replace
 
 from gossipcache.errors import (
@@ -50,6 +52,8 @@ from gossipcache.system.concurrency import map_concurrent
 
 URL_PREFIX = "/cache/"
 MAX_CONCURRENT_COPIES = 32
+MAX_EMPTIED_FOLDERS = 10_000
+EMPTIED_TTL_S = 3600.0
 HTML_HEADER = ("content-type", "text/html; charset=utf-8")
 XML_HEADER = ("content-type", "application/xml; charset=utf-8")
 ALLOW_HEADER = ("allow", "GET, HEAD, PUT, DELETE, OPTIONS, PROPFIND, MKCOL, COPY, MOVE")
@@ -65,6 +69,9 @@ class WebDavFrontend(Frontend):
         super().__init__(context)
         self._paths = PathResolver(context)
         self._lister = PathLister(context.objects)
+        self._emptied = TTLCache[str, None](MAX_EMPTIED_FOLDERS, EMPTIED_TTL_S, trio.current_time)
+        """The folders from which we have removed a file. They exist even if that was the last one,
+        because a client goes on to list and delete them. A marker would stay if it did not."""
 
     async def handle_request(self, exchange: Exchange) -> None:
         request = exchange.request
@@ -169,6 +176,7 @@ class WebDavFrontend(Frontend):
 
     async def _delete_file(self, exchange: Exchange, path: str) -> None:
         if await self._paths.delete(path, exchange.request.headers):
+            self._keep_parents(path)
             await exchange.respond(204)
             return
         signed = await self.objects.find(TaskQuery(path))
@@ -183,6 +191,16 @@ class WebDavFrontend(Frontend):
                 "end the URL with a slash to delete every file in it",
             )
         raise make_no_such_file_error(path)
+
+    def _keep_parents(self, path: str) -> None:
+        for parent in list_parent_names(path):
+            self._emptied[f"{parent}/"] = None
+
+    def _forget_folder(self, folder: str) -> None:
+        """Note that a folder is gone with all below it, and that its parents are not."""
+        for name in [name for name in self._emptied if name.startswith(folder)]:
+            self._emptied.pop(name, None)
+        self._keep_parents(folder.removesuffix("/"))
 
     async def _delete_collection(self, exchange: Exchange, folder: str) -> None:
         """Delete the files in a folder (RFC 4918, 9.6.1), unless it overlaps a directory."""
@@ -206,6 +224,8 @@ class WebDavFrontend(Frontend):
                 await self._paths.check_not_in_directory(entry.path)
             files.append(TaskQuery(entry.path))
         await map_concurrent(files, self.objects.delete, limit=MAX_CONCURRENT_DELETES)
+        if files or folder in self._emptied:
+            self._forget_folder(folder)
         await exchange.respond(204)
 
     async def _handle_copy(self, exchange: Exchange, source: str) -> None:
@@ -231,6 +251,8 @@ class WebDavFrontend(Frontend):
         else:
             check_not_folder_name(destination)
             await self._copy_file(request)
+        if request.move:
+            self._forget_folder(f"{source}/")
         await exchange.respond(201)
 
     async def _copy_collection(self, request: CopyRequest, depth: str) -> None:
@@ -321,7 +343,8 @@ class WebDavFrontend(Frontend):
         return list(members.values())
 
     async def _check_folder_exists(self, directory: str) -> None:
-        if not await self._lister.has_folder(directory.removesuffix("/")):
+        is_stored = await self._lister.has_folder(directory.removesuffix("/"))
+        if not is_stored and directory not in self._emptied:
             raise NotFound(f"no such folder: {directory!r}", "check the path")
 
 

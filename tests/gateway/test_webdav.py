@@ -165,6 +165,18 @@ def test_empty_folder_is_listed_when_created_or_imported(
 
 
 @pytest.mark.slow
+def test_folder_outlasts_its_last_file_until_deleted(gateways: Gateways) -> None:
+    one, _ = gateways
+    one("PUT", "/cache/emptied/inner/file", b"data")
+    assert one("DELETE", "/cache/emptied/inner/file").status == 204
+    for folder in ("emptied/inner", "emptied"):  # As `rclone delete --rmdirs` goes on.
+        assert one("PROPFIND", f"/cache/{folder}/", headers={"Depth": "1"}).status == 207
+        assert one("DELETE", f"/cache/{folder}/").status == 204
+        assert one("PROPFIND", f"/cache/{folder}/", headers={"Depth": "1"}).status == 404
+    assert not one.node.list("emptied")
+
+
+@pytest.mark.slow
 def test_folder_in_build_cache_is_disposable(gateways: Gateways) -> None:
     one, _ = gateways
     assert one("MKCOL", "/cache/build-cache/made/").status == 201
