@@ -112,6 +112,12 @@ def import_file_object(site: Site, path: Path, name: str) -> None:
         site.cache.import_bytes(file, name)
 
 
+def import_open_entry(site: Site, path: Path, name: str) -> None:
+    site.cache.import_file(path, f"{name}.source")
+    with site.cache.open(f"{name}.source") as file:
+        site.cache.import_bytes(file, name)
+
+
 def import_descriptor(site: Site, path: Path, name: str) -> None:
     with path.open("rb") as file:
         site.cache.import_file(f"/dev/fd/{file.fileno()}", name)
@@ -124,6 +130,7 @@ FILE_IMPORTS: dict[str, Callable[[Site, Path, str], object]] = {
     "stdin": import_stdin,
     "descriptor": import_descriptor,
     "file object": import_file_object,
+    "open entry": import_open_entry,
     "once": lambda site, path, name: site.cache.get_or_create(name, partial(os.symlink, path)),
     "fsspec put": lambda site, path, name: site.files.put(str(path), name),
     "fsspec create": lambda site, path, name: site.files.put_file(str(path), name, mode="create"),

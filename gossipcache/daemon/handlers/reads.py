@@ -200,6 +200,7 @@ async def _describe_content(
         sources=sources,
         resumed_bytes=max(0, sent_bytes - network_bytes),
         network_bytes=network_bytes,
+        mask=reader.mask,
     )
 
 

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from gossipcache.client.transport.caller_errors import raise_if_callers
 from gossipcache.model.modes import derive_entry_mask, derive_mask, get_mask, split_mask
+from gossipcache.model.results import ContentResult
 from gossipcache.requests import ImportRequest
 from gossipcache.system.acls import read_acl
 
@@ -33,6 +34,9 @@ def read_stream_mask(file: str | int) -> int:
 
 def read_content_mask(content: object) -> int:
     """Return the mask of the file that a file object reads, or 0 for any other content."""
+    found = getattr(getattr(content, "raw", content), "found", None)
+    if isinstance(found, ContentResult):  # It reads an entry.
+        return found.mask
     # Asking a `SpooledTemporaryFile`, which has no name, for its descriptor would write it to disk.
     if getattr(content, "name", None) is None:
         return 0
