@@ -1,7 +1,7 @@
 """Select the files of a directory with patterns in the syntax of gitignore(5)."""
 
 import re
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache
 from itertools import accumulate
@@ -42,7 +42,7 @@ _FOREIGN_SYNTAX = {
         "it is a regular expression",
         "use the wildcards *, ** and ?, as in *.log",
     ),
-    r"[\w.:]\\[\w.]|^[^/]*\w\\\*": (
+    r"[\w.:]\\\w|^\.\\|^[^/]*\w\\\*": (
         "a backslash does not separate directories",
         r"use / for that, and \\ to match a backslash",
     ),
@@ -52,6 +52,8 @@ _FOREIGN_SYNTAX = {
     ),
 }
 """The cause and the hint for what Git takes literally, so that it would match nothing."""
+_LIST_SEPARATOR = r"(?<!\\)(?:[\s;|]|,(?!(?:cover|v)$))+"
+"""Common `.gitignore` files have `*.py,cover` for coverage.py, and `*,v` for RCS."""
 
 
 class PathFilter(Struct, frozen=True, omit_defaults=True):
@@ -91,33 +93,38 @@ class PathFilter(Struct, frozen=True, omit_defaults=True):
         """Return whether `path` is excluded whatever its type, so that it needs no stat(2)."""
         return all(self.is_excluded(path, is_directory=value) for value in (False, True))
 
-    def check_relative(
-        self, root: PurePath, selected: Collection[str], is_present: Callable[[str], bool]
+    def check_misses(
+        self,
+        root: PurePath,
+        selected: Collection[str],
+        excluded: Collection[str],
+        is_root: Callable[[str], bool] = lambda _path: False,
     ) -> None:
-        """Raise `UsageError` if a pattern misses a path because it starts with that of `root`.
+        """Raise `UsageError` if a pattern excludes nothing, but another reading of it would.
 
-        A shell completes `project/.env`, and tar and rsync understand it.
+        For example, a shell completes `project/.env`, and tar and rsync understand it.
 
         Args:
             selected: The paths that this filter has selected in the directory `root`.
-            is_present: Tells whether `root` has an entry with a name, selected or not.
+            excluded: The paths that it has not. A directory may stand for all that is in it.
+            is_root: Tells whether a path leads to `root` under another name.
         """
-        starts = ["/".join(root.parts[index:]) + "/" for index in range(1, len(root.parts))]
         for line in self.exclude:
-            glob = line.removeprefix("/")
-            start = next(filter(glob.startswith, starts), None)
-            if start is None:
+            if line.startswith("!"):
                 continue
-            rest = glob.removeprefix(start)
-            if not rest.strip("*"):  # Nobody means to skip all of `root`.
+            readings = list(_iter_other_readings(line, root.name, is_root))
+            if not readings or any(_is_ignored((line,), path, True) for path in excluded):
                 continue
-            if is_present(start.partition("/")[0]):  # A package may have the name of its project.
-                continue
-            meant = PathFilter(exclude=(f"/{rest}",))
-            if any(meant.is_excluded(path, is_directory=False) for path in selected):
-                raise UsageError(
-                    f"invalid pattern {line!r}: patterns start inside {root}", f"write '/{rest}'"
+            for reading in readings:
+                meant = next(
+                    (path for path in selected if _is_ignored((reading,), path, False)), ""
                 )
+                if meant:
+                    raise UsageError(
+                        f"invalid pattern {line!r}: it matches nothing in {root}, not even"
+                        f" {meant!r}",
+                        f"write {reading!r} as a pattern of its own, or else remove the pattern",
+                    )
 
     def check_applicable(self, name: str, *, is_directory: bool) -> None:
         """Raise `UsageError` if there are patterns, but `name` is not a directory."""
@@ -154,6 +161,30 @@ def parse_pattern(text: str, subject: str) -> str:
     except UsageError as error:
         raise UsageError(f"invalid {subject}: it is malformed", error.hint) from None
     return line
+
+
+def _iter_other_readings(
+    line: str, root_name: str, is_root: Callable[[str], bool]
+) -> Iterator[str]:
+    """Yield what `line` means if it is a list, or a path that starts outside of the root."""
+    pieces = re.split(_LIST_SEPARATOR, line)
+    if "*" in pieces:  # As in `* copy.*`. Nobody lists other patterns beside that one.
+        pieces = []
+    for glob in dict.fromkeys([line, *pieces, line.replace("\\", "/")]):
+        readings, parts = [re.sub(r"^\./", "/", glob)], glob.split("/")
+        for count, name in enumerate(parts[:-1], 1):
+            if name and (name == root_name or is_root("/".join(parts[:count]))):
+                readings.append("/" + "/".join(parts[count:]))
+        for reading in readings:
+            # Nobody means to skip all of the root.
+            if reading != line and reading.strip("*/") and _is_valid(reading):
+                yield reading
+
+
+def _is_valid(line: str) -> bool:
+    with suppress(UsageError):
+        return _compile_line(line)[1]
+    return False
 
 
 def _strip_padding(text: str) -> str:

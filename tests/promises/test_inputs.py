@@ -5,6 +5,7 @@ There is a table for each kind of input, with a row for each interface that acce
 
 import io
 import os
+import socket
 import subprocess
 import sys
 import tempfile
@@ -123,24 +124,26 @@ def test_pattern_is_understood_or_refused(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    source = write_files(tmp_path / "project", dict.fromkeys((".env", "key", "train.py"), b"x"))
+    source = write_files(
+        tmp_path / "project", dict.fromkeys((".env", "key", "train.py", "project/lib.py"), b"x")
+    )
     gateway.node.import_file(source)
     typed, foreign = tmp_path / "typed", tmp_path / "foreign"
     typed.write_text("./.env\n  key\t\n")
     foreign.write_text("key\n- .env\n")
     misplaced = tmp_path / "misplaced"
     misplaced.write_text("project/.env\n")
+    listed = tmp_path / "listed"
+    listed.write_text("node_modules .env\n")
 
     def check(name: str, output: Path) -> None:
         transfer = TRANSFERS[name]
-        if "export" not in name:  # The others read the directory "project".
+        for rules in (misplaced, listed, foreign):
             with pytest.raises(UsageError):
-                transfer(gateway.node, source, output, misplaced)
-        with pytest.raises(UsageError):
-            transfer(gateway.node, source, output, foreign)
+                transfer(gateway.node, source, output, rules)
         assert not gateway.node.list(output.name)
         transfer(gateway.node, source, output, typed)
-        assert os.listdir(output) == ["train.py"]
+        assert sorted(os.listdir(output)) == ["project", "train.py"]
 
     cells = {
         name: partial(check, name, tmp_path / f"output-{number}")
@@ -161,9 +164,20 @@ def test_nothing_is_deleted_when_pattern_starts_outside_output(
     update: Callable[..., object] = partial(gateway.node.export, "model", output)
     if command == "send":
         update = partial(send, source, f"a:{output.parent}", rsh=rsh)
-    with pytest.raises(UsageError):
-        update(delete=True, exclude="served/model/notes")
+    (tmp_path / "link").symlink_to(output)
+    for pattern in ("served/model/notes", f"{tmp_path}/link/notes"):
+        with pytest.raises(UsageError):
+            update(delete=True, exclude=pattern)
     assert (output / "notes").exists()
+
+
+def test_export_of_folder_refuses_pattern_with_its_name(
+    gateway: GatewayClient, tmp_path: Path
+) -> None:
+    gateway.node.import_bytes(b"secret", "site/.env")
+    with pytest.raises(UsageError):
+        gateway.node.export("site/", tmp_path / "output", exclude="site/.env")
+    assert not (tmp_path / "output").exists()
 
 
 # Prefixes
@@ -210,6 +224,7 @@ def test_prefix_is_literal_or_refused(subtests: pytest.Subtests, tmp_path: Path)
         "Production.LOCALHOST.",
         "my.bucket.s3.localhost",
         "unknown.127.0.0.1:7811",
+        "unknown.node-1",
         "production.cache.example",
         "dotted.name.cache.example:443",
     ],
@@ -220,6 +235,7 @@ def test_s3_refuses_bucket_in_host(gateway: GatewayClient, host: str) -> None:
     for method, url in (
         ("PUT", "/s3/run/model"),
         ("PUT", "/s3/model"),
+        ("PUT", "/s3/"),
         ("GET", "/s3/run/model"),
         ("DELETE", "/s3/run/model"),
         ("POST", "/s3/run/model?uploads"),
@@ -228,6 +244,15 @@ def test_s3_refuses_bucket_in_host(gateway: GatewayClient, host: str) -> None:
         response = gateway(method, url, b"x" * (method == "PUT"), AUTHORIZATION | {"Host": host})
         assert xml_texts(response, "Code") == ["InvalidRequest"], (method, url)
     assert not gateway.node.list("run/")
+
+
+def test_s3_refuses_bucket_before_name_of_machine(gateway: GatewayClient) -> None:
+    for bucket in ("staging", "logs"):
+        request(gateway, "PUT", f"/s3/{bucket}", Host="node-1")
+    for name in (socket.gethostname(), "node-1"):
+        with pytest.raises(UsageError):
+            request(gateway, "PUT", "/s3/logs/key", b"x", Host=f"staging.{name}")
+    assert not gateway.node.list("logs/")
 
 
 @pytest.mark.parametrize("host", ["localhost", "s3.localhost", "[::1]:7811", "proxied.example"])

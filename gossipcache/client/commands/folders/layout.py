@@ -6,6 +6,7 @@ A name is any text, so we refuse one that is no plain relative path, rather than
 from collections import defaultdict
 from collections.abc import Iterable
 from itertools import accumulate
+from pathlib import PurePath
 
 from msgspec import Struct
 
@@ -52,6 +53,10 @@ def plan_layout(folder: Folder, path_filter: PathFilter) -> Layout:
         elif (member := _select_member(entry, path, path_filter)) is not None:
             _check_path(entry, path)
             members.append(member)
+    if path_filter.exclude:
+        selected = dict.fromkeys(member.path for member in members)
+        excluded = set(map(folder.get_path, folder.files)).difference(selected)
+        path_filter.check_misses(PurePath(folder.task.cid), selected, excluded)
     if path_filter.has_patterns and not (members or markers):
         raise make_no_match_error(folder)
     parents = list_parents([*markers, *(member.path for member in members)])
