@@ -170,18 +170,30 @@ def test_get_or_create_queues_its_checkout_when_disk_is_slow(node, runtime):
 
 
 async def create_behind_other_calls(cache):
-    await cache.import_bytes(b"data", "stored")
+    for name in ("stored", "other"):
+        await cache.import_bytes(b"data", name)
     async with AsyncExitStack() as stack:
         descriptors = async_cache.FILE_CALL_DESCRIPTORS
         for _ in range(DESCRIPTOR_LIMIT // 2 // descriptors):  # As so many long downloads would.
             await stack.enter_async_context(async_cache._hold_slot(None, descriptors))
         assert (await cache.get_or_create("new", create_file)).read_bytes() == b"data"
+        for _ in range(2):  # The first call writes the checkout.
+            assert (await cache.get("stored")).read_bytes() == b"data"
+            assert (await cache.get_or_create("other", create_file)).read_bytes() == b"data"
         with pytest.raises(TimedOut):
-            await cache.get_or_create("stored", create_file, timeout_s=0.5)
+            await cache.get_or_create("remote", create_file, timeout_s=0.5)
+        async with anyio.create_task_group() as downloads:
+            for _ in range(DESCRIPTOR_LIMIT):  # They outnumber the slots of any kind.
+                downloads.start_soon(cache.get, "remote")
+            await anyio.wait_all_tasks_blocked()
+            assert (await cache.get("stored")).read_bytes() == b"data"
+            await stack.aclose()
 
 
-def test_new_output_does_not_wait_for_downloads(node):
-    run_with_few_descriptors(create_behind_other_calls, node, "trio")
+def test_hit_and_new_output_do_not_wait_for_downloads():
+    with cluster(2) as (node, holder):
+        holder.import_bytes(b"remote", "remote")
+        run_with_few_descriptors(create_behind_other_calls, node, "trio")
 
 
 async def use_all_slots(cache: AsyncCache) -> None:

@@ -74,6 +74,13 @@ class CheckoutCache:
     def __init__(self, path: Path) -> None:
         self.path = path
 
+    def locate(self, task: TaskQuery, size_bytes: int) -> Path:
+        """Return the path of the checkout with `task.digest`. It exists once that is complete."""
+        assert task.digest is not None
+        task_id = derive_task_id(task.cid, task.tag).hex()
+        version = f"{_shorten_digest(task.digest)}-{size_bytes}"
+        return self.path.joinpath(task_id, version, _derive_file_name(task.cid))
+
     def get_or_create(
         self,
         task: TaskQuery,
@@ -92,10 +99,9 @@ class CheckoutCache:
 
         The checkout of a folder expires as if it were that of each of its `members`.
         """
-        assert task.digest is not None
-        task_id = derive_task_id(task.cid, task.tag).hex()
-        directory = self.path / task_id / f"{_shorten_digest(task.digest)}-{size_bytes}"
-        path, is_new = directory / _derive_file_name(task.cid), True
+        path, is_new = self.locate(task, size_bytes), True
+        directory = path.parent
+        task_id = directory.parent.name
         try:
             with _lock_checkout_directory(directory, back_off):
                 with suppress(OSError):  # A repair cures some causes, and reports the others.

@@ -62,15 +62,15 @@ class FileSlots(Struct, frozen=True):
     """Shares of the process's descriptors, for the steps that work on files.
 
     `create` and the wait for another creator take none, because they may depend on other calls.
+    Each function waits for at most so many seconds.
 
     Attributes:
-        hold_for_download: For what another has created. It waits for at most so many seconds.
-        hold_for_output: For what this call has created. It has no deadline, which would cost the
-            output, so it must not wait for downloads.
+        hold_for_download: For content that the node has to download.
+        hold_for_output: For what this call has created, or the node has. It waits for no download.
     """
 
     hold_for_download: Callable[[float], AbstractContextManager[object]] = nullcontext
-    hold_for_output: Callable[[], AbstractContextManager[object]] = nullcontext
+    hold_for_output: Callable[[float], AbstractContextManager[object]] = nullcontext
 
 
 UNLIMITED_SLOTS = FileSlots()
@@ -121,10 +121,10 @@ def get_or_create[R](
         attempts += 1
         if imported is not None:
             # Our own result is on this machine, so only its waits for other processes count.
-            with use_basic_hints(), client.deadline.pause(), slots.hold_for_output():
+            with use_basic_hints(), client.deadline.pause():
                 return download(), imported
         try:
-            with use_basic_hints(), slots.hold_for_download(client.deadline.remaining_s):
+            with use_basic_hints():
                 return download(), None
         except NodeUnreachable, EntryNotFound:  # Its only holder has died, or it has expired.
             if not may_retry or attempts == MAX_ATTEMPTS:
@@ -136,7 +136,7 @@ def _hold_output_slot(client: ControlClient, slots: FileSlots) -> Iterator[None]
     """Hold a slot during the block. The deadline counts the block, but not the wait."""
     with ExitStack() as stack:
         with client.deadline.pause():
-            stack.enter_context(slots.hold_for_output())
+            stack.enter_context(slots.hold_for_output(math.inf))
         yield
 
 

@@ -9,6 +9,8 @@ threads. There are two kinds of slots:
   may be waiting for those who queue behind it, so their slots are renewed if the queue stalls.
 
 `get_or_create` also holds a slot of the first kind while it imports and while it checks out.
+
+Downloads can hold all slots for files. `get` then looks first whether it needs one of those at all.
 """
 
 import math
@@ -30,6 +32,7 @@ from typing import (
     AnyStr,
     Concatenate,
     Literal,
+    Never,
     Self,
     overload,
 )
@@ -70,7 +73,12 @@ Each kind of call may reserve half of the process's limit. A call on files rarel
 share, which leaves room for the connection slots and for the program.
 """
 OUTPUT_DESCRIPTORS = 2 * FILE_CALL_DESCRIPTORS
-"""For the output of a `create`. Its queue comes on top of that for files, so it is half as long."""
+"""For the output of a `create`, and for a checkout of what the node has.
+
+Its queue comes on top of that for files, so it is half as long.
+"""
+HIT_DESCRIPTORS = 6
+"""For a `get` that writes nothing. It needs half as many, but comes on top of the others too."""
 MAX_PROMPT_CONNECTIONS = 160
 """So many connection slots are renewed without a stall. A system-wide node accepts more of them."""
 STALL_S = 0.5
@@ -107,6 +115,55 @@ def _make_async[**P, R](
     return method
 
 
+class _SlotNeeded(Exception):
+    """A `get` has to write its checkout, and so needs a slot with so many `descriptors`."""
+
+    def __init__(self, descriptors: int) -> None:
+        self.descriptors = descriptors
+
+
+def _ask_for_slot(descriptors: int, _timeout_s: float) -> Never:
+    raise _SlotNeeded(descriptors)
+
+
+def _make_async_get[**P](
+    sync_get: Callable[Concatenate[Cache, P], Path],
+) -> Callable[Concatenate[AsyncCache, P], Coroutine[Any, Any, Path]]:
+    """Like `_make_async`, but only a download waits for other downloads.
+
+    It waits in the event loop. In a thread, it would keep the slot that a hit needs.
+    """
+    slots = FileSlots(
+        hold_for_download=partial(_ask_for_slot, FILE_CALL_DESCRIPTORS),
+        hold_for_output=partial(_ask_for_slot, OUTPUT_DESCRIPTORS),
+    )
+
+    def get_existing(cache: Cache, /, *args: P.args, **options: P.kwargs) -> Path:
+        cache._file_slots = slots  # It is the clone for this call.
+        return sync_get(cache, *args, **options)
+
+    get_hit = _make_async(get_existing, HIT_DESCRIPTORS)
+    get_with_slot = {
+        descriptors: _make_async(sync_get, descriptors)
+        for descriptors in (FILE_CALL_DESCRIPTORS, OUTPUT_DESCRIPTORS)
+    }
+
+    @wraps(sync_get)
+    async def get(self: AsyncCache, /, *args: P.args, **options: P.kwargs) -> Path:
+        descriptors = FILE_CALL_DESCRIPTORS
+        if _get_queue(descriptors).is_full:
+            keywords: dict[str, Any] = options
+            deadline = Deadline(keywords.get("timeout_s"))
+            try:
+                return await get_hit(self, *args, **options)
+            except _SlotNeeded as needed:
+                descriptors = needed.descriptors
+            keywords["timeout_s"] = deadline.delegate(_START_ACTION)
+        return await get_with_slot[descriptors](self, *args, **options)
+
+    return get
+
+
 class _SlotQueue:
     """Hands out slots in order.
 
@@ -116,6 +173,7 @@ class _SlotQueue:
 
     def __init__(self, descriptors: int, *, is_renewable: bool) -> None:
         self.reserved_descriptors = 0
+        self._waiting_count = 0
         self._is_renewable = is_renewable
         self._limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         # Renewable sets are small, because all of them come on top of the slots for calls.
@@ -125,13 +183,21 @@ class _SlotQueue:
         self._slots = Semaphore(self._count)
         self._head = Lock()
 
+    @property
+    def is_full(self) -> bool:
+        return self._waiting_count >= self._slots.value
+
     async def acquire(self) -> Semaphore:
         """Wait for a slot, and return the semaphore to release."""
-        async with self._head:  # Only the first in the queue watches for a stall.
-            if self._is_renewable and not await self._wait_for_free_slot():
-                self._slots = Semaphore(self._count)
-            await self._slots.acquire()
-            return self._slots
+        self._waiting_count += 1
+        try:
+            async with self._head:  # Only the first in the queue watches for a stall.
+                if self._is_renewable and not await self._wait_for_free_slot():
+                    self._slots = Semaphore(self._count)
+                await self._slots.acquire()
+                return self._slots
+        finally:
+            self._waiting_count -= 1
 
     async def _wait_for_free_slot(self) -> bool:
         """Return True once a slot is free, or False if it is time for new ones."""
@@ -157,15 +223,19 @@ class _SlotQueue:
         return False
 
 
-async def _acquire_slot(
-    deadline: Deadline, descriptors: int, depth: int | None = None
-) -> Callable[[], None]:
-    """Wait for a slot, and return the function that releases it, or raise `TimedOut`."""
+def _get_queue(descriptors: int, depth: int | None = None) -> _SlotQueue:
     queues, key = _queues.get({}), (descriptors, depth)
     if key not in queues:
         queues[key] = _SlotQueue(descriptors, is_renewable=depth is not None)
         _queues.set(queues)
-    queue = queues[key]
+    return queues[key]
+
+
+async def _acquire_slot(
+    deadline: Deadline, descriptors: int, depth: int | None = None
+) -> Callable[[], None]:
+    """Wait for a slot, and return the function that releases it, or raise `TimedOut`."""
+    queue = _get_queue(descriptors, depth)
     while True:
         with move_on_after(deadline.remaining_s):
             slots = await queue.acquire()
@@ -195,7 +265,7 @@ async def _hold_slot(
 
 @contextmanager
 def _hold_slot_in_thread(
-    portal: from_thread.BlockingPortal, descriptors: int, timeout_s: float | None = None
+    portal: from_thread.BlockingPortal, descriptors: int, timeout_s: float
 ) -> Iterator[None]:
     release = portal.call(_acquire_slot, Deadline(timeout_s), descriptors)
     try:
@@ -256,7 +326,7 @@ class AsyncCache:
     import_file = _make_async(Cache.import_file, FILE_CALL_DESCRIPTORS)
     import_files = _make_async(Cache.import_files, FILE_CALL_DESCRIPTORS)
     import_bytes = _make_async(Cache.import_bytes)
-    get = _make_async(Cache.get, FILE_CALL_DESCRIPTORS)
+    get = _make_async_get(Cache.get)
     read = _make_async(Cache.read)
     read_many = _make_async(Cache.read_many)
     files = _make_async(Cache.files)

@@ -5,7 +5,7 @@ import os
 import shutil
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path, PurePath, PurePosixPath
 from typing import Any, Literal, overload
@@ -443,7 +443,10 @@ class Cache:
         if info.path:
             # The same path may be a deleted name, whose checkouts are removed at once.
             key = replace(key, tag=derive_task_id(task.cid, task.tag).hex())
-        return self._provide_checkout(client, key, info.size, write, list_roles)
+        is_stored = info.origin == "cache"
+        return self._provide_checkout(
+            client, key, info.size, write, list_roles, is_stored=is_stored
+        )
 
     def _get_folder(
         self, client: ControlClient, folder: Folder, progress: ProgressCallback | None
@@ -488,6 +491,8 @@ class Cache:
         write: Callable[..., None],
         list_roles: Callable[[], Sequence[CopyRole | None]],
         members: Sequence[ClusterEntry] = (),
+        *,
+        is_stored: bool = False,
     ) -> Path:
         """Return the checkout `key`. `list_roles` describes the copies that it may link to."""
 
@@ -506,9 +511,14 @@ class Cache:
             with suppress(OSError):  # The link already exists, or this user has no node.
                 self._home.checkouts_link_path.symlink_to(self._checkout_root)
         checkouts, look_up = CheckoutCache(self._checkout_root), partial(look_up_tasks, client)
-        return checkouts.get_or_create(
-            key, size_bytes, write, look_up, client.back_off, unlink_needed_files, members
-        )
+        slots = self._file_slots
+        hold_slot = slots.hold_for_output if is_stored else slots.hold_for_download
+        if slots is UNLIMITED_SLOTS or os.path.exists(checkouts.locate(key, size_bytes)):
+            hold_slot = nullcontext
+        with hold_slot(client.deadline.remaining_s):
+            return checkouts.get_or_create(
+                key, size_bytes, write, look_up, client.back_off, unlink_needed_files, members
+            )
 
     def get_or_create(
         self,
@@ -628,7 +638,8 @@ class Cache:
         All files of one directory come from one version of it.
 
         Args:
-            names: Names, or paths inside directories, such as "dataset/part-1".
+            names: Names, or paths inside directories, such as "dataset/part-1". Together they may
+                be 32 MiB long.
 
         Raises:
             PartialFailure: If any file has failed, after trying all of them. See its `outcomes`.
