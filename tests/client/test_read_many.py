@@ -1,6 +1,5 @@
 """Tests for `read_many`, and for what a hit costs."""
 
-import time
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -33,6 +32,8 @@ pytestmark = pytest.mark.slow
 
 SIZES = {"empty": 0, "small": 10_000, "sub/medium": 300_000, "large": 5 * 2**20}
 FILES = {path: Random(path).randbytes(size) for path, size in SIZES.items()}
+ENDLESS_WAIT = {"transfer.no_progress_timeout_s": 86400}
+"""A read that waits for a dead holder, as an export does, then never gets to its error."""
 
 
 def write_files(root: Path, files: dict[str, bytes]) -> Path:
@@ -94,17 +95,20 @@ def test_read_many_stays_with_one_version_when_directory_is_replaced(
 ) -> None:
     cache.import_file(write_files(tmp_path / "old", {"a": b"old", "b": b"old"}), "set")
     new = write_files(tmp_path / "new", {"a": b"new", "b": b"new"})
-    read_slice = read_batch._Batch.read_slice
+    read_many = read_batch.BatchReader.read_many
 
-    async def replace_after_slice(self: Any, positions: range) -> None:
-        await read_slice(self, positions)
-        await trio.to_thread.run_sync(lambda: cache.import_file(new, "set", replace=True))
+    async def read_and_replace(self: Any, queries: Any, ranges: Any, deliver: Any, **options: Any):
+        async def deliver_and_replace(chunks: Any) -> None:
+            await deliver(chunks)
+            await trio.to_thread.run_sync(lambda: cache.import_file(new, "set", replace=True))
 
-    monkeypatch.setattr(read_batch, "SLICE_NAMES", 1)
-    monkeypatch.setattr(read_batch._Batch, "read_slice", replace_after_slice)
+        await read_many(self, queries, ranges, deliver_and_replace, **options)
 
-    assert cache.read_many(["set/a", "set/b"]) == (b"old", b"old")
-    assert cache.read_many(["set/a", "set/b"]) == (b"new", b"new")
+    monkeypatch.setattr(read_batch.BatchReader, "read_many", read_and_replace)
+    names = ["set/a", "set/b"] * read_batch.SLICE_NAMES
+
+    assert set(cache.read_many(names)) == {b"old"}
+    assert set(cache.read_many(names)) == {b"new"}
 
 
 def test_reads_return_no_corrupt_member(
@@ -131,30 +135,23 @@ def test_hits_in_a_directory_cost_one_lookup_and_one_thread_switch(
     files = {str(number): Random(number).randbytes(30_000) for number in range(100)}
     cache.import_file(write_files(tmp_path / "set", files))
     cache.read("set/0")
-    services, calls = daemon.node.services, list[str]()
+    services = daemon.node.services
+    lookups = AsyncMock(wraps=services.records.read_many)
+    switches = AsyncMock(wraps=services.env.workers.run)
+    monkeypatch.setattr(services.records, "read_many", lookups)
+    monkeypatch.setattr(services.env.workers, "run", switches)
+    fs = CacheFileSystem(str(daemon.home.path))
 
-    def count(target: object, method: str) -> None:
-        original = getattr(target, method)
-
-        def record(*arguments: Any, **options: Any) -> Any:
-            calls.append(method)
-            return original(*arguments, **options)
-
-        monkeypatch.setattr(target, method, record)
-
-    count(services.resolver, "_read_names")
-    count(services.readers.env.workers, "run")
-    count(services.inspector, "stat")
-
-    assert cache.read("set/98") == files["98"]
-    assert calls == ["_read_names", "run"]
-    calls.clear()
-    assert CacheFileSystem(str(daemon.home.path)).cat_file("set/99") == files["99"]
-    assert calls[0] == "_read_names"
-    calls.clear()
-    assert cache.read_many(f"set/{path}" for path in files) == tuple(files.values())
-    # The second finds the chosen version in the store, and asks no scheduler.
-    assert calls == ["_read_names", "_read_names", "run"]
+    for read, expected in [
+        (lambda: cache.read("set/98"), files["98"]),
+        (lambda: fs.cat_file("set/99"), files["99"]),
+        (lambda: cache.read_many(f"set/{path}" for path in files), tuple(files.values())),
+    ]:
+        lookups.reset_mock()
+        switches.reset_mock()
+        assert read() == expected
+        assert lookups.call_count <= 1  # A lease may save it.
+        assert switches.call_count <= 1
 
 
 @pytest.mark.parametrize("method", ["read", "exists"])
@@ -210,11 +207,11 @@ def test_hit_in_a_directory_looks_at_no_other_segment(daemon, cache, tmp_path, m
 
 
 def test_fsspec_does_not_wait_for_dead_holder(tmp_path: Path) -> None:
-    with cluster(3) as (holder, reader, _):
+    with cluster(3, ENDLESS_WAIT) as (holder, reader, _):
         holder.import_file(write_files(tmp_path / "set", FILES))
         holder.import_bytes(FILES["large"], "large")
         holder.kill()
-        files, started_at = CacheFileSystem(str(reader.home), start=False), time.monotonic()
+        files = CacheFileSystem(str(reader.home), start=False)
 
         for path in ("large", "set/small"):
             with pytest.raises(NodeUnreachable):
@@ -222,7 +219,6 @@ def test_fsspec_does_not_wait_for_dead_holder(tmp_path: Path) -> None:
         errors = files.cat(["large", "set/small"], on_error="return")
 
         assert list(map(type, errors.values())) == [NodeUnreachable] * 2
-        assert time.monotonic() - started_at < 20, "an export would wait 45 s for each"
 
 
 def test_fsspec_finds_a_folder_with_one_page_of_its_names(
@@ -240,11 +236,11 @@ def test_fsspec_finds_a_folder_with_one_page_of_its_names(
 
 
 def test_fsspec_opens_and_gets_without_waiting_for_dead_holder(tmp_path: Path) -> None:
-    with cluster(3) as (holder, reader, _):
+    with cluster(3, ENDLESS_WAIT) as (holder, reader, _):
         holder.import_file(write_files(tmp_path / "set", FILES))
         holder.import_bytes(FILES["large"], "large")
         holder.kill()
-        files, started_at = CacheFileSystem(str(reader.home), start=False), time.monotonic()
+        files = CacheFileSystem(str(reader.home), start=False)
 
         assert reader.exists("large")
         with pytest.raises(NodeUnreachable):
@@ -254,8 +250,6 @@ def test_fsspec_opens_and_gets_without_waiting_for_dead_holder(tmp_path: Path) -
                 files.open(path).read()
             with pytest.raises(NodeUnreachable):
                 files.get_file(path, str(tmp_path / "output"))
-
-        assert time.monotonic() - started_at < 30, "an export would wait 45 s for each"
 
 
 def test_path_that_directory_lacks_is_not_called_absent_without_quorum(tmp_path: Path) -> None:

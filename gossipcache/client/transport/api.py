@@ -6,12 +6,12 @@ the work in the node. Error responses are raised as the matching class in `gossi
 
 import json
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from copy import copy
 from threading import Event
 from types import MappingProxyType
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import quote, urlencode
 
 import msgspec
@@ -91,7 +91,15 @@ RESPONSE_GRACE_S = 5.0
 MIN_RETRY_DELAY_S, MAX_RETRY_DELAY_S = 0.02, 0.5
 CONNECT_TIMEOUT_S = 10.0
 """For how long we try again while the backlog of the node's socket is full."""
+MAX_BATCH_BODY_BYTES = 32 * 2**20
 _SEND_ACTION = "send a request to the node"
+
+
+class BatchFile(NamedTuple):
+    """The content of each range of a file, and with `for_export` its description."""
+
+    ranges: list[bytes]
+    result: FetchResult | None
 
 
 class ControlClient:
@@ -327,10 +335,39 @@ class ControlClient:
 
     def read_batch(
         self, request: BatchReadRequest, files: Sequence[str | FileRanges]
-    ) -> Iterator[tuple[int, list[bytes] | GossipcacheError]]:
-        """Yield the index of each file with its ranges or its error, in the order of arrival."""
+    ) -> Generator[tuple[int, BatchFile | GossipcacheError]]:
+        """Yield the index and the outcome of each file once, in the order of arrival.
+
+        A name stands for one range with all of the content.
+        """
+        valid = []
+        for index, file in enumerate(files):
+            try:
+                encode_task_name(file if isinstance(file, str) else file.name, request.tag)
+            except UsageError as error:
+                yield index, error
+            else:
+                valid.append(index)
+        pending = dict(enumerate(valid))
+        try:
+            with closing(self._read_files(request, [files[index] for index in valid])) as outcomes:
+                for position, outcome in outcomes:
+                    if position in pending:  # The node's timeout may follow a file's last chunk.
+                        yield pending.pop(position), outcome
+        except TimedOut as error:  # The files that have arrived are still of use.
+            yield from dict.fromkeys(pending.values(), error).items()
+
+    def _read_files(
+        self, request: BatchReadRequest, files: Sequence[str | FileRanges]
+    ) -> Generator[tuple[int, BatchFile | GossipcacheError]]:
         request = msgspec.structs.replace(request, consistent=self._consistent)
         body, parts = msgspec.json.encode(files), dict[int, dict[int, list[bytes]]]()
+        if len(body) > MAX_BATCH_BODY_BYTES:
+            raise UsageError(
+                f"cannot read {len(files)} files at once: their names take more than"
+                f" {MAX_BATCH_BODY_BYTES // 2**20} MiB",
+                "split the list",
+            )
         with closing(self._start(request, {"Content-Type": JSON_TYPE}, body)) as response:
             while (line := response.read_line()).entry is not None:
                 if line.error is not None:
@@ -341,7 +378,9 @@ class ControlClient:
                 chunks = parts.setdefault(line.entry, {}).setdefault(line.range, [])
                 chunks += response.iter_bytes(line.bytes or 0)
                 if not line.more:
-                    yield line.entry, list(map(b"".join, parts.pop(line.entry).values()))
+                    ranges = list(map(b"".join, parts.pop(line.entry).values()))
+                    result = decode_result(FetchRequest, line.result) if line.result else None
+                    yield line.entry, BatchFile(ranges, result)
             for warning in line.get_result()["warnings"]:
                 warning_handler.get()(warning)
             response.finish()

@@ -51,7 +51,7 @@ async def read_batch(call: ApiCall, request: requests.BatchReadRequest) -> None:
 
     async def deliver(chunks: Sequence[Chunk]) -> None:
         parts: list[Buffer] = []
-        for position, content, is_last, index in chunks:
+        for position, content, is_last, index, _ in chunks:
             if isinstance(content, GossipcacheError):
                 parts.append(encode_entry_error(position, content))
             else:

@@ -8,11 +8,13 @@ the next what it cannot do:
 2. The paths inside directories are resolved together, and read directory by directory.
 3. The rest is read one by one. That also finds the right error for each failure.
 
+For an export, the client takes the third step, because it can link, compare and repair.
+
 A directory is resolved once for the whole request, so all of its files come from one version.
 """
 
 import math
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import (
     AsyncGenerator,
     AsyncIterator,
@@ -24,34 +26,51 @@ from collections.abc import (
 )
 from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from functools import partial
+from typing import NamedTuple, override
 
 import trio
+from msgspec.structs import replace
 
-from gossipcache.errors import Conflict, GossipcacheError, normalize_error
+from gossipcache.errors import Conflict, GossipcacheError, TimedOut, UsageError, normalize_error
+from gossipcache.model.hints import LONGER_TIMEOUT_HINT
 from gossipcache.model.ids import TaskId, list_parent_names
+from gossipcache.model.modes import get_mask, split_mask
+from gossipcache.model.results import FetchResult
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
+from gossipcache.node.commands.blob_sources import BlobSource
 from gossipcache.node.commands.export import Exporter
 from gossipcache.node.commands.read import ReaderFactory, TaskReader
 from gossipcache.node.commands.stat import Inspector
 from gossipcache.node.fetch.inline_parts import MAX_WINDOW_PARTS
 from gossipcache.node.fetch.member_fetch import is_small_member
+from gossipcache.node.fetch.prefetch import list_fetched
 from gossipcache.node.names.indexes import select_blob
-from gossipcache.node.names.resolver import Resolution, Resolver, get_inner_path, list_candidates
+from gossipcache.node.names.resolver import (
+    PathLookup,
+    Resolution,
+    Resolver,
+    get_inner_path,
+    list_candidates,
+)
 from gossipcache.node.progress import ProgressTracker
+from gossipcache.protocol.listing import FileEntry
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.tar import TaskByteRange
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES, TaskQuery
 from gossipcache.system.concurrency import for_each_concurrent
 from gossipcache.system.filesystem import Buffer
+from gossipcache.transfer.download.manager import DOWNLOAD_LINGER_S
 
 SLICE_NAMES = 256
 MAX_GROUP_BYTES = 8 * 2**20
-"""How much of a cached directory is read in one thread switch, and held in memory."""
+"""How much of the small files is read in one thread switch, and held in memory."""
 MIN_GROUPS_PER_QUOTA = 16
 MAX_CONCURRENT_READS = 8
-MIN_TIMEOUT_S = 0.001
+STALL_S = 1.0
+"""For how long a file that has not arrived holds up those of its directory that have."""
 _WHOLE_FILE = (slice(None),)
+_READ_ERRORS = (GossipcacheError, OSError)
 
 
 class Chunk(NamedTuple):
@@ -62,10 +81,17 @@ class Chunk(NamedTuple):
     is_last: bool = True
     range_index: int = 0
     """Each range of the file has at least one chunk, and they come in order."""
+    result: FetchResult | None = None
+    """For an export, what the last chunk says about the file."""
 
 
 Deliver = Callable[[Sequence[Chunk]], Awaitable[None]]
-"""Sends chunks to the client. It may be called concurrently."""
+"""Sends chunks to the client. It may be called concurrently.
+
+If a timeout cancels it, its files get an error even if they arrive. The first outcome counts.
+"""
+_Members = Mapping[int, TaskByteRange]
+"""Files of one directory, by their position in the batch."""
 
 
 @dataclass
@@ -84,14 +110,15 @@ class BatchReader:
         deliver: Deliver,
         *,
         fails_fast: bool = False,
+        for_export: bool = False,
         timeout_s: float | None = None,
     ) -> None:
-        """Deliver the content or the error of each query. See `ContentRequest.fails_fast`.
+        """Deliver the content or the error of each query. See `BatchReadRequest`.
 
         `ranges` has the wanted parts of those files that are not wanted whole, by position.
         """
-        deadline = trio.current_time() + (timeout_s or math.inf)
-        batch = _Batch(self, queries, ranges, deliver, fails_fast=fails_fast, deadline=deadline)
+        batch_type = _ExportBatch if for_export else _Batch
+        batch = batch_type(self, queries, ranges, deliver, fails_fast, timeout_s or math.inf)
         for start in range(0, len(queries), SLICE_NAMES):
             await batch.read_slice(range(start, min(start + SLICE_NAMES, len(queries))))
 
@@ -105,44 +132,52 @@ class _Batch:
     ranges: Mapping[int, Sequence[slice]]
     deliver: Deliver
     fails_fast: bool
-    deadline: float
+    timeout_s: float
+    _started_at: float = field(default_factory=trio.current_time)
     _versions: dict[TaskId, SignedManifest] = field(default_factory=dict)
     """The version at which each directory was first resolved."""
     _pending: dict[int, None] = field(default_factory=dict)
+    """The positions in the slice that have no outcome yet."""
+
+    _linger_s = DOWNLOAD_LINGER_S
+
+    @property
+    def _spent_s(self) -> float:
+        return trio.current_time() - self._started_at
 
     @property
     def _remaining_s(self) -> float:
-        """The timeout of a step. To the services, 0 would mean that there is none."""
-        return max(MIN_TIMEOUT_S, round(self.deadline - trio.current_time(), 3))
+        return max(0.0, self.timeout_s - self._spent_s)
 
     async def read_slice(self, positions: range) -> None:
         self._pending = dict.fromkeys(positions)
-        # The last step needs some time too, because it can say whom a read is waiting for.
-        deadline = trio.current_time() + self._remaining_s / 2
-        offered = await self._read_small_entries(deadline)
-        await for_each_concurrent(
-            list(offered),
-            # A resolution keeps its content, so we let go of each one.
-            lambda position: self._read_offered(position, offered.pop(position), deadline),
-            limit=MAX_WINDOW_PARTS,
-        )
-        members = await self._group_by_directory()
-        await for_each_concurrent(
-            members.items(), lambda item: self._read_directory(*item), limit=MAX_CONCURRENT_READS
-        )
+        if self._remaining_s:
+            names = await self._read_entries()
+            members = await self._group_by_directory(self._pending.keys() - names)
+            await for_each_concurrent(
+                members.items(),
+                lambda item: self._read_directory(*item),
+                limit=MAX_CONCURRENT_READS,
+            )
         await for_each_concurrent(list(self._pending), self._read_alone, limit=MAX_CONCURRENT_READS)
 
+    # Sending
+
     async def _send(self, chunks: Sequence[Chunk]) -> None:
+        if chunks:
+            await self.deliver(chunks)
         for chunk in chunks:
             if chunk.is_last:
                 del self._pending[chunk.position]
-        if chunks:
-            await self.deliver(chunks)
 
-    async def _send_files(self, files: Iterable[tuple[int, bytes]]) -> None:
+    async def _fail(self, positions: Iterable[int], error: GossipcacheError | OSError) -> None:
+        typed = normalize_error(error)
+        await self._send([Chunk(item, typed) for item in positions if item in self._pending])
+
+    async def _send_files(self, files: Mapping[int, bytes]) -> None:
         """Deliver the ranges of files that are in memory. They can add up to any size."""
         chunks, size_bytes = list[Chunk](), 0
-        for position, data in files:
+        for position, data in files.items():
             ranges = self.ranges.get(position, _WHOLE_FILE)
             for index, part in enumerate(ranges):
                 content = data[part]
@@ -153,157 +188,24 @@ class _Batch:
                     chunks, size_bytes = [], 0
         await self._send(chunks)
 
-    async def _read_small_entries(self, deadline: float) -> dict[int, Resolution]:
-        """Deliver the entries that need no further request, and return those offered in parts."""
-        resolver = self.services.resolver
-        is_member = resolver.is_in_known_directory
-        positions = [item for item in self._pending if not is_member(self.queries[item])]
-        if not positions:
-            return {}
-        resolutions, found = {}, {}
-        with suppress(GossipcacheError), trio.move_on_at(deadline):
-            queries = [self.queries[position] for position in positions]
-            resolved = await resolver.resolve_many(queries, fetch_inline=True)
-            resolutions = dict(zip(positions, resolved, strict=True))
-            found = await self.services.exporter.read_resolved(resolutions)
-        await self._send_files((position, data) for position, (data, _) in found.items())
-        return {
-            position: item
-            for position, item in resolutions.items()
-            if item.part_source is not None and not item.is_stale and position not in found
-        }
-
-    async def _read_offered(self, position: int, resolution: Resolution, deadline: float) -> None:
-        services, found = self.services, {}
-        with suppress(GossipcacheError, OSError), trio.move_on_at(deadline):
-            async with services.inspector.guard_read(resolution.query, is_needed=self.fails_fast):
-                await services.resolver.prefetcher.fetch_parts(resolution, ProgressTracker())
-            found = await services.exporter.read_resolved({position: resolution})
-        await self._send_files((position, data) for data, _ in found.values())
-
-    async def _group_by_directory(self) -> dict[TaskId, list[int]]:
-        paths = {}
-        for position in self._pending:
-            parents = list_parent_names(self.queries[position].cid)
-            if parents:
-                paths[position] = list_candidates(self.queries[position], parents)
-        if not paths:
-            return {}
-        timeout_s = min(LOOKUP_TIMEOUT_S, self._remaining_s)
-        lookups = await self.services.resolver.look_up_paths(list(paths.values()), timeout_s)
-        members = defaultdict(list)
-        for position, lookup in zip(paths, lookups, strict=True):
-            directory = lookup.directory
-            if directory is None or directory.reference is None:
-                continue
-            try:
-                lookup.accept_if_stale(self.queries[position])
-            except GossipcacheError as error:
-                await self._send([Chunk(position, error)])
-                continue
-            self.services.resolver.remember(directory.reference)
-            self._versions.setdefault(directory.task_id, directory.reference.signed)
-            members[directory.task_id].append(position)
-        return members
-
-    @asynccontextmanager
-    async def _open(
-        self, query: TaskQuery, resolved: SignedManifest | None = None
-    ) -> AsyncIterator[TaskReader]:
-        async with (
-            self.services.inspector.guard_read(query, is_needed=self.fails_fast),
-            self.services.readers.open_reader(
-                query, resolved=resolved, prefetch=False, timeout_s=self._remaining_s
-            ) as reader,
-        ):
-            yield reader
-
-    async def _read_directory(self, task_id: TaskId, positions: list[int]) -> None:
-        signed = self._versions[task_id]
-        paths = {position: get_inner_path(self.queries[position], signed) for position in positions}
+    async def _send_in_groups(
+        self, sizes: Mapping[int, int], read: Callable[[list[int]], Awaitable[Mapping[int, bytes]]]
+    ) -> None:
+        """Deliver what `read` returns of small files, within the memory that all readers share."""
+        readers, queue = self.services.readers, deque(sizes)
+        wanted_bytes = min(sum(sizes.values()), MAX_GROUP_BYTES)
         try:
-            async with self._open(select_blob(signed)) as reader:
-                found = {position: reader.find_file(path) for position, path in paths.items()}
-                files = [(position, file) for position, file in found.items() if file is not None]
-                await self._read_members(reader, sorted(files, key=lambda item: item[1].offset))
-        except (GossipcacheError, OSError) as error:
-            failed = [position for position in positions if position in self._pending]
-            await self._send([Chunk(position, normalize_error(error)) for position in failed])
-        await for_each_concurrent(  # These are missing, subdirectories, or wanted in part.
-            [position for position in positions if position in self._pending],
-            lambda position: self._read_alone(position, signed),
-            limit=MAX_CONCURRENT_READS,
-        )
-
-    async def _read_members(
-        self, reader: TaskReader, files: Sequence[tuple[int, TaskByteRange]]
-    ) -> None:
-        blob = reader.blob
-        await self._read_cached_members(
-            reader, [item for item in files if blob.source.has_range(item[1])]
-        )
-        whole = [(position, file) for position, file in files if position not in self.ranges]
-        remaining = [(position, file) for position, file in whole if position in self._pending]
-        # A reader that has begun to bypass the store cannot go back to it.
-        remaining.sort(key=lambda item: not blob.source.has_range(item[1]))
-        # Scattered files can have more pieces than would ever fit, so we ask for some at a time.
-        group_bytes = self.services.readers.store.quota.limit_bytes // MIN_GROUPS_PER_QUOTA
-        count = max(1, group_bytes // reader.signed.manifest.piece_size)
-        for start in range(0, len(remaining), count):
-            group = remaining[start : start + count]
-            # The pieces arrive while we read the first ones.
-            if not await blob.try_want_files([file for _, file in group]):
-                await self._fetch_small_members(reader, remaining[start:])
-                await self._stream_members(reader, remaining[start:])
-                return
-            await self._stream_members(reader, group)
-
-    async def _stream_members(
-        self, reader: TaskReader, files: Sequence[tuple[int, TaskByteRange]]
-    ) -> None:
-        for position, file in files:
-            if position in self._pending:
-                await self._stream(position, reader.iter_file(file), file.size)
-
-    async def _fetch_small_members(
-        self, reader: TaskReader, files: Sequence[tuple[int, TaskByteRange]]
-    ) -> None:
-        small = [item for item in files if is_small_member(item[1], reader.signed.manifest)]
-        for group in _group_by_size(small):
-            contents = await reader.blob.fetch_members(list(group.values()))
-            if contents is not None:
-                await self._send_files(zip(group, contents, strict=True))
-
-    async def _read_cached_members(
-        self, reader: TaskReader, files: Sequence[tuple[int, TaskByteRange]]
-    ) -> None:
-        small = [item for item in files if item[1].size <= MAX_BATCHED_FILE_BYTES]
-        for group in _group_by_size(small):
-            contents = await reader.blob.source.read_members(list(group.values()))
-            pairs = zip(group, contents, strict=True)
-            await self._send_files((position, data) for position, data in pairs if data is not None)
-
-    async def _read_alone(self, position: int, directory: SignedManifest | None = None) -> None:
-        try:
-            async with self._open(self.queries[position], directory) as reader:
-                reader.check_is_file()
-                self._check_same_version(reader)
-                for index, part in enumerate(self.ranges.get(position, _WHOLE_FILE)):
-                    start, stop, _step = part.indices(reader.size)
-                    size = max(0, stop - start)
-                    await self._stream(position, reader.iter_chunks(start, stop), size, index)
-        except (GossipcacheError, OSError) as error:
-            if position in self._pending:
-                await self._send([Chunk(position, normalize_error(error))])
-
-    def _check_same_version(self, reader: TaskReader) -> None:
-        """Raise `Conflict` if a path, whose first lookup has failed, leads to another version."""
-        if not reader.path:
-            return
-        first = self._versions.setdefault(reader.signed.task_id, reader.signed)
-        if first.blob_id != reader.signed.blob_id:
-            name = first.manifest.display_name
-            raise Conflict(f"cannot read {name}: it was replaced during the read", "read it again")
+            while queue and self._remaining_s:
+                share = readers.read_cache.reserve_buffer(read, wanted_bytes, readers.env.cpu_count)
+                group = [queue.popleft()]
+                free_bytes = max(share, MAX_BATCHED_FILE_BYTES) - sizes[group[0]]
+                while queue and sizes[queue[0]] <= free_bytes:
+                    free_bytes -= sizes[queue[0]]
+                    group.append(queue.popleft())
+                with suppress(*_READ_ERRORS):  # A later step finds out which file is at fault.
+                    await self._send_files(await read(group))
+        finally:
+            readers.read_cache.release_buffer(read)
 
     async def _stream(
         self, position: int, chunks: AsyncGenerator[Buffer], size: int, index: int = 0
@@ -317,12 +219,280 @@ class _Batch:
                 size -= len(chunk)
                 await self._send([Chunk(position, chunk, is_last_range and not size, index)])
 
+    # The first step
 
-def _group_by_size(files: Iterable[tuple[int, TaskByteRange]]) -> list[dict[int, TaskByteRange]]:
-    """Return groups of about `MAX_GROUP_BYTES`, each with its files by position."""
-    groups: defaultdict[int, dict[int, TaskByteRange]] = defaultdict(dict)
-    total_bytes = 0
-    for position, file in files:
-        total_bytes += file.size
-        groups[total_bytes // MAX_GROUP_BYTES][position] = file
-    return list(groups.values())
+    async def _read_entries(self) -> set[int]:
+        """Deliver the small entries, and return the positions that have turned out to be names."""
+        resolver, resolutions = self.services.resolver, {}
+        # The last step needs some time too, because it can say whom a read is waiting for.
+        deadline = trio.current_time() + self._remaining_s / 2
+        with suppress(GossipcacheError), trio.move_on_at(deadline):
+            is_member = resolver.is_in_known_directory
+            positions = [item for item in self._pending if not is_member(self.queries[item])]
+            if positions:
+                queries = [self.queries[position] for position in positions]
+                resolved = await resolver.resolve_many(queries, fetch_inline=True)
+                resolutions = dict(zip(positions, resolved, strict=True))
+        sizes = {key: item.reference.size for key, item in resolutions.items() if item.reference}
+        await self._send_in_groups(
+            {position: size for position, size in sizes.items() if size <= MAX_BATCHED_FILE_BYTES},
+            lambda group: self._read_resolved({item: resolutions[item] for item in group}),
+        )
+        offered = [
+            position
+            for position, item in resolutions.items()
+            if item.part_source is not None and not item.is_stale and position in self._pending
+        ]
+        await for_each_concurrent(
+            offered,
+            # A resolution keeps its content, so we let go of each one.
+            lambda position: self._read_offered(position, resolutions.pop(position), deadline),
+            limit=MAX_WINDOW_PARTS,
+        )
+        return set(sizes)
+
+    async def _read_offered(self, position: int, resolution: Resolution, deadline: float) -> None:
+        services, found = self.services, {}
+        with suppress(*_READ_ERRORS), trio.move_on_at(deadline):
+            async with services.inspector.guard_read(resolution.query, is_needed=self.fails_fast):
+                await services.resolver.prefetcher.fetch_parts(resolution, ProgressTracker())
+            found = await self._read_resolved({position: resolution})
+        await self._send_files(found)
+
+    async def _read_resolved(self, resolutions: Mapping[int, Resolution]) -> dict[int, bytes]:
+        found = await self.services.exporter.read_resolved(resolutions)
+        return {position: data for position, (data, _) in found.items()}
+
+    # The second step
+
+    async def _group_by_directory(self, positions: Iterable[int]) -> dict[TaskId, list[int]]:
+        resolver, paths = self.services.resolver, {}
+        for position in sorted(positions):
+            query = self.queries[position]
+            parents = list_parent_names(query.cid)
+            # The lookup of a path ignores these constraints.
+            if parents and (query.digest, query.publisher, query.version) == (None, None, None):
+                paths[position] = list_candidates(query, parents)
+        lookups, timeout_s = {}, min(LOOKUP_TIMEOUT_S, self._remaining_s)
+        if paths and timeout_s:
+            with suppress(GossipcacheError):
+                found = await resolver.look_up_paths(list(paths.values()), timeout_s)
+                lookups = dict(zip(paths, found, strict=True))
+        members = defaultdict(list)
+        for position, lookup in lookups.items():
+            directory = lookup.directory
+            if directory is None or directory.reference is None:
+                continue
+            try:
+                self._accept_if_stale(lookup, self.queries[position])
+            except GossipcacheError as error:
+                await self._fail([position], error)
+                continue
+            resolver.remember(directory.reference)
+            self._versions.setdefault(directory.task_id, directory.reference.signed)
+            members[directory.task_id].append(position)
+        return members
+
+    def _accept_if_stale(self, lookup: PathLookup, query: TaskQuery) -> None:
+        lookup.accept_if_stale(query)
+
+    @asynccontextmanager
+    async def _open(
+        self, query: TaskQuery, resolved: SignedManifest | None = None
+    ) -> AsyncIterator[TaskReader]:
+        if not self._remaining_s:
+            message = f"cannot read {query.cid!r}: timed out after {self.timeout_s:g} s"
+            raise TimedOut(message, LONGER_TIMEOUT_HINT)
+        async with (
+            self.services.inspector.guard_read(query, is_needed=self.fails_fast),
+            self.services.readers.open_reader(
+                query,
+                resolved=resolved,
+                prefetch=False,
+                linger_s=self._linger_s,
+                timeout_s=self.timeout_s,
+                spent_s=self._spent_s,
+            ) as reader,
+        ):
+            yield reader
+
+    async def _read_directory(self, task_id: TaskId, positions: list[int]) -> None:
+        signed = self._versions[task_id]
+        try:
+            async with self._open(select_blob(signed)) as reader:
+                found = {position: self._find_member(reader, position) for position in positions}
+                files = [(position, file) for position, file in found.items() if file is not None]
+                await self._read_members(
+                    reader, dict(sorted(files, key=lambda item: item[1].offset))
+                )
+        except _READ_ERRORS as error:
+            await self._fail(positions, error)
+        await for_each_concurrent(  # These are missing, subdirectories, or wanted in part.
+            [position for position in positions if position in self._pending],
+            lambda position: self._read_alone(position, signed),
+            limit=MAX_CONCURRENT_READS,
+        )
+
+    def _find_member(self, reader: TaskReader, position: int) -> TaskByteRange | None:
+        found = reader.find_file(get_inner_path(self.queries[position], reader.signed))
+        return None if found is None else found[1]
+
+    async def _read_members(self, reader: TaskReader, files: _Members) -> None:
+        source = reader.blob.source
+        await self._send_members(
+            {
+                position: file
+                for position, file in files.items()
+                if file.size <= MAX_BATCHED_FILE_BYTES and source.has_range(file)
+            },
+            source.read_members,
+        )
+        remaining = [item for item in files.items() if item[0] in self._pending]
+        remaining = [item for item in remaining if item[0] not in self.ranges]
+        # A reader that has begun to bypass the store cannot go back to it.
+        remaining.sort(key=lambda item: not source.has_range(item[1]))
+        # Scattered files can have more pieces than would ever fit, so we ask for some at a time.
+        group_bytes = self.services.readers.store.quota.limit_bytes // MIN_GROUPS_PER_QUOTA
+        count = max(1, group_bytes // reader.signed.manifest.piece_size)
+        for start in range(0, len(remaining), count):
+            group = dict(remaining[start : start + count])
+            # The pieces arrive while we read the first ones.
+            if not await reader.blob.try_want_files(list(group.values())):
+                await self._read_past_store(reader, dict(remaining[start:]))
+                return
+            while group:
+                arrived = await _wait_for_members(reader.blob.source, group)
+                await self._stream_members(reader, {item: group.pop(item) for item in arrived})
+
+    async def _read_past_store(self, reader: TaskReader, files: _Members) -> None:
+        manifest = reader.signed.manifest
+        small = {key: file for key, file in files.items() if is_small_member(file, manifest)}
+        await self._send_members(small, reader.blob.fetch_members)
+        await self._stream_members(reader, files)
+
+    async def _send_members(
+        self,
+        files: _Members,
+        read: Callable[[list[TaskByteRange]], Awaitable[Sequence[bytes | None] | None]],
+    ) -> None:
+        async def read_group(group: list[int]) -> dict[int, bytes]:
+            contents = await read([files[position] for position in group])
+            pairs = () if contents is None else zip(group, contents, strict=True)
+            return {position: data for position, data in pairs if data is not None}
+
+        await self._send_in_groups({key: file.size for key, file in files.items()}, read_group)
+
+    async def _stream_members(self, reader: TaskReader, files: _Members) -> None:
+        for position, file in files.items():
+            if position in self._pending:
+                try:
+                    await self._stream(position, reader.iter_file(file), file.size)
+                except _READ_ERRORS as error:
+                    await self._fail([position], error)
+
+    # The third step
+
+    async def _read_alone(self, position: int, directory: SignedManifest | None = None) -> None:
+        try:
+            async with self._open(self.queries[position], directory) as reader:
+                reader.check_is_file()
+                self._check_same_version(reader)
+                for index, part in enumerate(self.ranges.get(position, _WHOLE_FILE)):
+                    start, stop, _step = part.indices(reader.size)
+                    size = max(0, stop - start)
+                    await self._stream(position, reader.iter_chunks(start, stop), size, index)
+        except _READ_ERRORS as error:
+            await self._fail([position], error)
+
+    def _check_same_version(self, reader: TaskReader) -> None:
+        """Raise `Conflict` if a path, whose first lookup has failed, leads to another version."""
+        if not reader.path:
+            return
+        first = self._versions.setdefault(reader.signed.task_id, reader.signed)
+        if first.blob_id != reader.signed.blob_id:
+            name = first.manifest.display_name
+            raise Conflict(f"cannot read {name}: it was replaced during the read", "read it again")
+
+
+@dataclass
+class _ExportBatch(_Batch):
+    """A batch that describes each file, and refuses those that need an export of their own."""
+
+    _describers: dict[int, Callable[[], FetchResult]] = field(default_factory=dict)
+
+    _linger_s = 0.0  # A download that lingered would keep such an export from using patches.
+
+    @override
+    async def _send(self, chunks: Sequence[Chunk]) -> None:
+        await super()._send([self._add_result(chunk) for chunk in chunks])
+
+    def _add_result(self, chunk: Chunk) -> Chunk:
+        if not chunk.is_last or isinstance(chunk.content, GossipcacheError):
+            return chunk
+        durations = self.services.readers.metrics.command_duration_seconds
+        durations.labels("export", "ok").observe(self._spent_s)
+        return chunk._replace(result=self._describers.pop(chunk.position)())
+
+    @override
+    async def _read_resolved(self, resolutions: Mapping[int, Resolution]) -> dict[int, bytes]:
+        exporter, contents = self.services.exporter, {}
+        await exporter.store_bypassed(list_fetched(resolutions.values()))
+        for position, (data, result) in (await exporter.read_resolved(resolutions)).items():
+            contents[position] = data
+            self._describers[position] = partial(replace, result)
+        return contents
+
+    @override
+    def _accept_if_stale(self, lookup: PathLookup, query: TaskQuery) -> None:
+        if any(item.is_stale for item in lookup.resolutions):
+            raise _make_refusal(query)
+
+    @override
+    def _find_member(self, reader: TaskReader, position: int) -> TaskByteRange | None:
+        found = reader.find_file(get_inner_path(self.queries[position], reader.signed))
+        if found is None or found[1].size > MAX_BATCHED_FILE_BYTES:
+            return None
+        entry, file = found
+        is_stored = reader.blob.source.has_range(file)
+        self._describers[position] = partial(self._describe, reader, entry, is_stored=is_stored)
+        return file
+
+    def _describe(self, reader: TaskReader, entry: FileEntry, *, is_stored: bool) -> FetchResult:
+        members, manifest = self.services.readers.members, reader.signed.manifest
+        return FetchResult(
+            size=entry.size,
+            content_size=entry.size,
+            resumed_bytes=entry.size if is_stored else 0,
+            digest=manifest.digest,
+            sources=() if is_stored else members.describe_download_sources(reader.tracker),
+            executable=entry.executable,
+            mtime_ns=entry.mtime_ns,
+            version=manifest.generation,
+            blob_id=reader.signed.blob_id.hex(),
+            **split_mask(get_mask(entry)),
+        )
+
+    @override
+    async def _read_alone(self, position: int, directory: SignedManifest | None = None) -> None:
+        await self._fail([position], _make_refusal(self.queries[position]))
+
+
+def _make_refusal(query: TaskQuery) -> UsageError:
+    return UsageError(
+        f"cannot export {query.cid!r} in a batch: it needs a download, a warning or an error",
+        "export it by itself",
+    )
+
+
+async def _wait_for_members(source: BlobSource, files: _Members) -> list[int]:
+    """Return the first of `files` to read, or if it stalls, the others that have arrived."""
+    first, file = next(iter(files.items()))
+    with suppress(*_READ_ERRORS):  # The read raises it again.
+        while len(files) > 1 and not source.has_range(file):
+            with trio.move_on_after(STALL_S):
+                await source.wait_for_range(file)
+                break
+            arrived = [position for position, other in files.items() if source.has_range(other)]
+            if arrived:
+                return arrived
+    return [first]

@@ -1,0 +1,111 @@
+"""Tests for the outcomes and the costs of a batch, in `read_many` and in `export_files`."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+import trio
+
+from gossipcache import Cache
+from gossipcache.client.transport import api
+from gossipcache.errors import (
+    EntryNotFound,
+    IntegrityError,
+    PartialFailure,
+    TimedOut,
+    UsageError,
+)
+from gossipcache.node.commands.read_batch import MAX_GROUP_BYTES, BatchReader, Chunk
+from gossipcache.requests import MAX_BATCHED_FILE_BYTES
+from tests.client.test_read_many import FILES, write_files
+from tests.embedded import EmbeddedDaemon
+
+pytestmark = pytest.mark.slow
+
+
+def make_files(count: int, size_bytes: int) -> dict[str, bytes]:
+    return {f"{number:03}": Random(number).randbytes(size_bytes) for number in range(count)}
+
+
+def test_export_files_gives_each_name_its_outcome_when_batch_cannot_have_it(
+    cache: Cache, tmp_path: Path
+) -> None:
+    cache.import_file(write_files(tmp_path / "set", FILES))
+    names = ["set/small", "set/large", "set/sub", "set/missing", "missing"]
+
+    with pytest.raises(PartialFailure) as caught:
+        cache.export_files((name, tmp_path / f"out-{index}") for index, name in enumerate(names))
+
+    assert list(map(type, caught.value.outcomes[3:])) == [EntryNotFound] * 2
+    assert (tmp_path / "out-0").read_bytes() == FILES["small"]
+    assert (tmp_path / "out-1").read_bytes() == FILES["large"]
+    assert (tmp_path / "out-2/medium").read_bytes() == FILES["sub/medium"]
+
+
+def test_read_many_fails_only_the_corrupt_file(
+    daemon: EmbeddedDaemon, cache: Cache, tmp_path: Path
+) -> None:
+    files = make_files(5, 2 * MAX_BATCHED_FILE_BYTES)
+    cache.import_file(write_files(tmp_path / "set", files))
+    daemon.corrupt(files["001"][MAX_BATCHED_FILE_BYTES:][:32])
+
+    with pytest.raises(PartialFailure) as caught:
+        cache.read_many(f"set/{path}" for path in files)
+
+    assert list(caught.value.failures) == ["set/001"]
+    assert isinstance(caught.value.failures["set/001"], IntegrityError)
+
+
+@pytest.mark.parametrize("has_arrived", [False, True])
+def test_read_many_gives_each_name_an_outcome_when_timeout_interrupts_a_write(
+    cache: Cache, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_arrived: bool
+) -> None:
+    cache.import_file(write_files(tmp_path / "set", FILES))
+    read_many = BatchReader.read_many
+
+    async def read_slowly(self: Any, queries: Any, ranges: Any, deliver: Any, **options: Any):
+        async def stall(chunks: Sequence[Chunk]) -> None:
+            is_content = isinstance(chunks[0].content, bytes)
+            if has_arrived or not is_content:
+                await deliver(chunks)
+            if is_content:
+                await trio.sleep_forever()
+
+        await read_many(self, queries, ranges, stall, **options)
+
+    monkeypatch.setattr(BatchReader, "read_many", read_slowly)
+    with pytest.raises(PartialFailure) as caught:
+        cache.read_many(["set/small", "set/large"], timeout_s=1)
+
+    kinds = [bytes if has_arrived else TimedOut, TimedOut]
+    assert list(map(type, caught.value.outcomes)) == kinds
+
+
+def test_node_holds_one_group_of_a_batch_at_a_time(
+    daemon: EmbeddedDaemon, cache: Cache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = make_files(20, MAX_BATCHED_FILE_BYTES)
+    for name, data in files.items():
+        cache.import_bytes(data, name)
+    inline, sizes = daemon.node.services.exporter.inline, list[int]()
+    read_small_blobs = inline.read_small_blobs
+
+    def record(references: Any) -> Any:
+        contents = read_small_blobs(references)
+        sizes.append(sum(map(len, contents.values())))
+        return contents
+
+    monkeypatch.setattr(inline, "read_small_blobs", record)
+
+    assert cache.read_many(files) == tuple(files.values())
+    assert max(sizes) == MAX_GROUP_BYTES
+
+
+def test_read_many_refuses_names_beyond_its_limit(
+    cache: Cache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(api, "MAX_BATCH_BODY_BYTES", 100)
+    with pytest.raises(UsageError):
+        cache.read_many(["name"] * 100)
