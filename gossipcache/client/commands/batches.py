@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from contextvars import copy_context
+from functools import partial
 from itertools import takewhile
 
 from msgspec.structs import replace
@@ -29,6 +30,7 @@ from gossipcache.model.warnings import NOT_PRIVATE_WARNING
 from gossipcache.requests import (
     MAX_BATCH_ENTRIES,
     MAX_BATCHED_FILE_BYTES,
+    MAX_SMALL_IMPORT_BYTES,
     BatchFetchRequest,
     BatchImportRequest,
     ExportRequest,
@@ -37,6 +39,12 @@ from gossipcache.requests import (
 from gossipcache.system.thread_call import ThreadCall
 lazy from gossipcache.files.batch import SmallFile, write_small_files
 lazy from gossipcache.files.output_options import FileAttributes, OutputOptions
+lazy from gossipcache.model.write_order import (
+    get_folder,
+    has_completion_name,
+    iter_folders,
+    plan_stages,
+)
 lazy from gossipcache.system.disk import OsDisk
 lazy from gossipcache.system.filesystem import Disk
 
@@ -45,20 +53,54 @@ MAX_CONCURRENT_REQUESTS = 4
 
 
 def import_files(
-    client: ControlClient, requests: Sequence[ImportRequest], *, has_all_options: bool = False
+    client: ControlClient,
+    requests: Sequence[ImportRequest],
+    *,
+    has_all_options: bool = False,
+    may_open: bool = True,
+    is_whole: bool = False,
 ) -> list[ImportResult | GossipcacheError]:
     """Run the imports and return their outcomes, in the order of `requests`.
 
-    With `has_all_options`, the hints may advise any option of `import`.
+    The last request of each folder runs after the others; see `write_order`. It is left out after
+    a failure in that folder if it has a completion name, or if the requests are one whole.
+    With `has_all_options`, the hints may advise any option of `import`. For `may_open`, see
+    `import_path`.
     """
+    names = [request.cid if isinstance(request.cid, str) else "" for request in requests]
+    outcomes: dict[int, ImportResult | GossipcacheError] = {}
+    errors_by_folder: dict[str, GossipcacheError] = {}
+    for stage in plan_stages(range(len(names)), lambda index: (names[index], index)):
+        for index in stage:
+            error = errors_by_folder.get(get_folder(names[index]))
+            if error is not None and (is_whole or has_completion_name(names[index])):
+                message = f"cannot import {names[index]!r}: another file of its folder has failed"
+                outcomes[index] = PartialFailure(message, error.hint)
+        due = [index for index in stage if index not in outcomes]
+        with nullcontext() if has_all_options else use_basic_hints():
+            done = _import_together(client, [requests[index] for index in due], may_open=may_open)
+        for index, outcome in zip(due, done, strict=True):
+            outcomes[index] = outcome
+            if isinstance(outcome, GossipcacheError):
+                errors_by_folder |= dict.fromkeys(iter_folders(names[index]), outcome)
+    return list_outcomes(outcomes, len(requests))
+
+
+def _import_together(
+    client: ControlClient, requests: Sequence[ImportRequest], *, may_open: bool
+) -> list[ImportResult | GossipcacheError]:
     results: dict[int, ImportResult | GossipcacheError] = {}
     small_imports: dict[int, ImportRequest] = {}
 
     def read_small_files() -> Iterator[tuple[int, bytes]]:
         for index, request in enumerate(requests):
-            if request.link or request.timeout_s or request.replace or request.if_digest:
+            if request.link or request.timeout_s or request.if_digest:
                 continue
-            small_file = read_small_file(request, MAX_BATCHED_FILE_BYTES)
+            if request.replace and may_open:  # `import_path` decides whether it does.
+                continue
+            # A batch creates no patch for a new version, which only a larger file would get.
+            limit_bytes = MAX_SMALL_IMPORT_BYTES if request.replace else MAX_BATCHED_FILE_BYTES
+            small_file = read_small_file(request, limit_bytes)
             if small_file is not None:
                 small_imports[index], data = small_file
                 yield index, data
@@ -69,12 +111,8 @@ def import_files(
             for position, outcome, _ in client.run_batch(BatchImportRequest(), entries):
                 results[batch[position][0]] = outcome
 
-    def run_alone(request: ImportRequest) -> ImportResult:
-        with nullcontext() if has_all_options else use_basic_hints():
-            return import_path(client, request)
-
     run_concurrently(client, run, pack_batches(read_small_files(), lambda item: len(item[1])))
-    return run_remaining(client, requests, results, run_alone)
+    return run_remaining(client, requests, results, partial(import_path, client, may_open=may_open))
 
 
 def export_files(

@@ -6,19 +6,25 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
-from typing import Any
+from typing import Any, NamedTuple
 
 from fsspec.utils import stringify_path
 
-from gossipcache.client.commands.folder_listing import require_complete
+from gossipcache.client.fsspec.entries import ListedEntries, list_entries
 from gossipcache.client.fsspec.errors import make_member_error, translate_errors
 from gossipcache.client.fsspec.listing import StrictFileSystem
 from gossipcache.client.fsspec.paths import join_tag, split_tag
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.model.ids import list_parent_names
-from gossipcache.model.results import ClusterEntry
+from gossipcache.model.results import ClusterEntry, PrefixDeleteResult
 from gossipcache.requests import FilesRequest, ResolveRequest, TaskQuery
 from gossipcache.system.paths import make_os_error
+
+
+class _Selection(NamedTuple):
+    path: str
+    is_recursive: bool
+    maxdepth: int | None
 
 
 @dataclass
@@ -28,25 +34,33 @@ class DeletePlanner:
     files: StrictFileSystem
     connect: Callable[[], ControlClient]
 
-    def plan(self, path: Any, *, recursive: bool, maxdepth: int | None) -> list[ClusterEntry]:
-        """Return the entries to delete for the arguments of `rm`. One may occur several times."""
+    def plan(self, path: Any, *, recursive: bool, maxdepth: int | None) -> PrefixDeleteResult:
+        """Return the entries to delete for the arguments of `rm`."""
         if maxdepth is not None and maxdepth < 1:
             raise ValueError(f"invalid maxdepth: {maxdepth}")
-        tasks: list[ClusterEntry] = []
-        literals: list[str] = []
+        selections: list[_Selection] = []
         is_whole = recursive and maxdepth is None  # Otherwise a pattern matches single files.
         for item in map(stringify_path, [path] if isinstance(path, str | os.PathLike) else path):
-            if not self.files.is_pattern(item):
-                tasks += self.select_tasks(item, recursive=recursive, maxdepth=maxdepth)
-                literals.append(item)
-                continue
-            for match in self._expand_pattern(
-                item, recursive=recursive, maxdepth=maxdepth, is_whole=is_whole
-            ):
-                tasks += self.select_tasks(match, recursive=is_whole, maxdepth=None)
-                literals.append(match)
-        self._check_paths_vanish(tasks, literals)
-        return tasks
+            if self.files.is_pattern(item):
+                matches = self._expand_pattern(
+                    item, recursive=recursive, maxdepth=maxdepth, is_whole=is_whole
+                )
+                selections += [_Selection(match, is_whole, None) for match in matches]
+            else:
+                selections.append(_Selection(item, recursive, maxdepth))
+        plan = self._select_all(selections)
+        self._check_paths_vanish(plan.deleted, [selection.path for selection in selections])
+        return plan
+
+    def plan_file(self, path: str) -> PrefixDeleteResult:
+        """Return the entry to delete for the argument of `rm_file`."""
+        return self._select_all([_Selection(path, is_recursive=False, maxdepth=None)])
+
+    def _select_all(self, selections: Sequence[_Selection]) -> PrefixDeleteResult:
+        names = (split_tag(self.files._strip_protocol(item.path))[0] for item in selections)
+        listed = list_entries(self.connect(), names)
+        tasks = dict.fromkeys(task for item in selections for task in self._select(listed, item))
+        return PrefixDeleteResult(tuple(tasks), (), dry_run=True, degraded=listed.is_degraded)
 
     def _check_paths_vanish(self, tasks: Sequence[ClusterEntry], paths: Sequence[str]) -> None:
         """Raise `PermissionError` if one of the folders among `paths` would outlast the `tasks`.
@@ -83,20 +97,18 @@ class DeletePlanner:
             raise make_os_error(errno.ENOENT, pattern)
         if is_whole:
             return [path for path in matches if self.files._parent(path) not in matches]
+        if not recursive:
+            return [path for path, info in matches.items() if info["type"] != "directory"]
         expanded = self.files.expand_path(pattern, recursive, maxdepth)
         return [path for path in expanded if not self.files.isdir(path)]
 
-    def select_tasks(
-        self, path: str, *, recursive: bool, maxdepth: int | None
-    ) -> list[ClusterEntry]:
+    def _select(self, listed: ListedEntries, selection: _Selection) -> list[ClusterEntry]:
         """Return the entries that `rm` deletes for a literal path."""
+        path, recursive, maxdepth = selection
         name, tag = split_tag(self.files._strip_protocol(path))
         if not name:  # Most likely an unset variable.
             raise PermissionError(errno.EPERM, "cannot delete the root directory", path)
-        listed = require_complete(self.connect().list_cluster_tasks(name), name)
-        tasks = [
-            task for task in listed if task.tag == tag and f"{task.name}/".startswith(f"{name}/")
-        ]
+        tasks = [*filter(None, [listed.find(name, tag)]), *listed.list_below(name, tag)]
         if not tasks:
             self.files.info(path)  # Raises unless it is in a directory task.
             raise make_member_error("delete", path)

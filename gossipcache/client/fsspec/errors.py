@@ -13,6 +13,7 @@ from gossipcache.errors import (
     IsDirectory,
     NoSpace,
     NotPermitted,
+    PartialFailure,
     use_basic_hints,
 )
 from gossipcache.requests import ResolveRequest, TaskQuery
@@ -53,6 +54,8 @@ def translate_errors(path: str) -> Iterator[None]:
 
 def translate_error(error: GossipcacheError, path: str) -> Exception:
     """Return what `translate_errors` raises for `error`."""
+    if isinstance(error, PartialFailure) and error.failures:
+        return translate_error(next(iter(error.failures.values())), path)
     if isinstance(error, EntryNotFound):
         error.hint = f"run 'gossipcache ls' to list the names; {TAG_HINT}"
         return FileNotFoundError(errno.ENOENT, str(error), path)

@@ -9,7 +9,8 @@ import io
 import os
 import shutil
 import threading
-from collections.abc import Iterable, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from glob import has_magic
@@ -24,14 +25,18 @@ from fsspec.implementations.local import make_path_posix
 from fsspec.utils import stringify_path
 from msgspec.structs import replace
 
+from gossipcache.client.checkouts.cache import CheckoutCache
+from gossipcache.client.commands.batches import import_files
+from gossipcache.client.commands.export.command import build_export_request
 from gossipcache.client.commands.export.fetching import get_scratch_directory
 from gossipcache.client.commands.folder_listing import is_marker, require_complete
-from gossipcache.client.commands.import_.command import import_path
 from gossipcache.client.commands.import_.source_modes import find_inherited_mask, read_stream_mask
 from gossipcache.client.commands.new_directories import make_directory
+from gossipcache.client.commands.prefix_delete import delete_entries
 from gossipcache.client.fsspec.batches import ByteRange, read_paths
-from gossipcache.client.fsspec.copies import CopyPlanner, CopyStep
+from gossipcache.client.fsspec.copies import CopyPlan, CopyPlanner, CopyStep
 from gossipcache.client.fsspec.deletes import DeletePlanner
+from gossipcache.client.fsspec.entries import list_entries
 from gossipcache.client.fsspec.errors import (
     translate_errors,
     translate_write_errors,
@@ -69,19 +74,30 @@ from gossipcache.client.library.cache import Cache
 from gossipcache.client.library.file import read_range
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.client.transport.deadline import Deadline
-from gossipcache.errors import EntryNotFound
+from gossipcache.errors import EntryNotFound, GossipcacheError, PartialFailure
 from gossipcache.model.modes import derive_folder_mask, split_mask
-from gossipcache.model.results import ClusterEntry, ContentResult, ResolveResult, StatResult
+from gossipcache.model.results import (
+    ClusterEntry,
+    ContentResult,
+    PrefixDeleteResult,
+    ResolveResult,
+    StatResult,
+)
+from gossipcache.model.write_order import has_completion_name
 from gossipcache.requests import (
     ContentRequest,
     CopyRequest,
     DeleteRequest,
+    ExportRequest,
     ImportRequest,
     ResolveRequest,
     StatRequest,
     TaskQuery,
 )
 from gossipcache.system.paths import is_dir, make_os_error
+lazy from gossipcache.client.commands.folders.copy import EntryCopy, copy_entries
+lazy from gossipcache.client.commands.folders.entry_exports import EntryExporter
+lazy from gossipcache.client.commands.folders.stat import check_available
 
 BUFFER_BYTES = 2**20
 _WRITE_MODES = ("wb", "xb", "ab")
@@ -113,7 +129,7 @@ class CacheFileSystem(StrictFileSystem):
         self._whole = whole
         # fsspec passes the value of $FSSPEC_GOSSIPCACHE_COPIES as a string.
         self._copies = None if copies is None else int(copies)
-        self._copy_planner = CopyPlanner(self, self._stat, self._look_up)
+        self._copy_planner = CopyPlanner(self, self._stat, self._connect)
         self._markers = FolderMarkers(self, self._cache, self._copies)
         self._delete_planner = DeletePlanner(self, self._connect)
         self._footers = ParquetFooters()
@@ -281,11 +297,27 @@ class CacheFileSystem(StrictFileSystem):
         with self.open(path, _to_open_mode(mode), **options) as file:
             file.write(value)
 
-    def put(self, lpath: Any, rpath: Any, *arguments: Any, **options: Any) -> None:
-        """Import local files, each under a name of its own."""
-        if isinstance(lpath, str | os.PathLike):
-            options["root"] = make_path_posix(stringify_path(lpath))
-        super().put(lpath, move_slash_behind_tag(rpath), *arguments, **options)
+    def put(
+        self,
+        lpath: Any,
+        rpath: Any,
+        recursive: bool = False,
+        callback: Callback = DEFAULT_CALLBACK,
+        maxdepth: int | None = None,
+        mode: str = "overwrite",
+        **options: Any,
+    ) -> None:
+        """Import local files, each under a name of its own. A folder's newest file comes last.
+
+        Folders have no modes, so each file is closed as far as its directories up to `lpath` are.
+        """
+        refuse_tag(options)
+        pairs: list[tuple[str, str]] = []
+        target = move_slash_behind_tag(rpath)
+        super().put(lpath, target, recursive, maxdepth=maxdepth, on_pair=pairs.append, **options)
+        is_single = isinstance(lpath, str | os.PathLike)
+        self._put_paths(pairs, mode, make_path_posix(stringify_path(lpath)) if is_single else None)
+        _report_transfers(callback, [(*pair, pair[0]) for pair in pairs])
 
     def put_file(
         self,
@@ -293,42 +325,72 @@ class CacheFileSystem(StrictFileSystem):
         rpath: str,
         callback: Callback = DEFAULT_CALLBACK,
         mode: str = "overwrite",
-        root: str | None = None,
+        on_pair: Callable[[tuple[str, str]], None] | None = None,
         **options: Any,
     ) -> None:
         """Import the local file `lpath` as `rpath`. See `pipe_file` for `mode`.
 
-        Folders have no modes, so the file is closed as far as its directories up to `root` are.
+        `put` passes `on_pair`, which gets the two paths instead.
         """
         refuse_tag(options)
-        if is_dir(lpath):
-            if not os.listdir(lpath):  # Otherwise fsspec calls us again for each file in it.
-                self.makedirs(rpath)
+        if on_pair is not None:
+            on_pair((lpath, rpath))
             return
-        check_file_path(rpath)
-        open_mode, size = _to_open_mode(mode), os.path.getsize(lpath)
-        callback.set_size(size)
-        mask = find_inherited_mask(Path(lpath), Path(root or lpath))
-        if open_mode == "xb" or self._intrans:
-            with open(lpath, "rb") as file, self.open(rpath, open_mode) as copy:
-                mask |= read_stream_mask(file.fileno())
-                copy.record_mode(os.fstat(file.fileno()).st_mode, mask=mask)
-                shutil.copyfileobj(file, copy, BUFFER_BYTES)
-        else:
-            name, tag = split_tag(self._strip_protocol(rpath))
-            request = ImportRequest(
-                to_absolute_path(lpath),
-                name,
-                tag,
-                copies=self._copies,
-                replace=True,
-                strict=True,
-                spares_directory=True,
-                **split_mask(mask),
-            )
-            with translate_write_errors(self._connect, TaskQuery(name, tag)):
-                log_warnings(import_path(self._connect(), request, may_open=False))
-        callback.relative_update(size)
+        self._put_paths([(lpath, rpath)], mode, None)
+        _report_size(callback, lpath)
+
+    def _put_paths(self, pairs: Sequence[tuple[str, str]], mode: str, root: str | None) -> None:
+        directories = {lpath for lpath, _ in pairs if is_dir(lpath)}
+        files = [pair for pair in pairs if pair[0] not in directories]
+        for _, rpath in files:
+            check_file_path(rpath)
+        self._put_files(files, _to_open_mode(mode), root)
+        for lpath, rpath in pairs:  # Before the files, this would mark the parents too.
+            if lpath in directories and not os.listdir(lpath):
+                self.makedirs(rpath)
+
+    def _put_files(self, files: list[tuple[str, str]], open_mode: str, root: str | None) -> None:
+        files.sort(key=lambda pair: (has_completion_name(pair[1]), os.stat(pair[0]).st_mtime_ns))
+        imports: list[ImportRequest] = []
+        masks: dict[str, int] = {}
+        for lpath, rpath in files:
+            if (directory := os.path.dirname(lpath)) not in masks:
+                masks[directory] = find_inherited_mask(Path(lpath), Path(root or lpath))
+            mask = masks[directory]
+            if open_mode == "xb" or self._intrans:
+                self._stream_file(lpath, rpath, open_mode, mask)
+            else:
+                imports.append(self._build_import(lpath, rpath, mask))
+        client = self._connect_alone()
+        outcomes = import_files(client, imports, may_open=False, is_whole=True)
+        results = list(zip(imports, outcomes, strict=True))
+        # A last file that was left out is not the cause.
+        results.sort(key=lambda item: isinstance(item[1], PartialFailure))
+        for request, outcome in results:
+            if isinstance(outcome, GossipcacheError):
+                task = TaskQuery(str(request.cid), request.tag)
+                with translate_write_errors(self._connect, task):
+                    raise outcome
+            log_warnings(outcome)
+
+    def _stream_file(self, lpath: str, rpath: str, open_mode: str, mask: int) -> None:
+        with open(lpath, "rb") as file, self.open(rpath, open_mode) as copy:
+            mask |= read_stream_mask(file.fileno())
+            copy.record_mode(os.fstat(file.fileno()).st_mode, mask=mask)
+            shutil.copyfileobj(file, copy, BUFFER_BYTES)
+
+    def _build_import(self, lpath: str, rpath: str, mask: int) -> ImportRequest:
+        name, tag = split_tag(self._strip_protocol(rpath))
+        return ImportRequest(
+            to_absolute_path(lpath),
+            name,
+            tag,
+            copies=self._copies,
+            replace=True,
+            strict=True,
+            spares_directory=True,
+            **split_mask(mask),
+        )
 
     def get_file(
         self, rpath: str, lpath: Any = None, callback: Callback = DEFAULT_CALLBACK, **options: Any
@@ -341,9 +403,7 @@ class CacheFileSystem(StrictFileSystem):
         name, tag = split_tag(self._strip_protocol(rpath))
         found = self._resolve_for_get(name, tag)
         if found is None:
-            entries = self._list_tasks_under(name, tag).values()
-            masks = (entry.mask for entry in entries if not is_marker(entry))
-            make_directory(os.fspath(lpath), derive_folder_mask(masks))
+            _make_folder_directory(lpath, self._list_tasks_under(name, tag).values())
             return
         if found.kind == "tree":
             make_directory(os.fspath(lpath), found.mask)
@@ -390,6 +450,7 @@ class CacheFileSystem(StrictFileSystem):
             ValueError: If they do not fit below `lpath`, each at a path of its own.
             Conflict: If a directory entry is replaced meanwhile, so that its files may be mixed.
         """
+        refuse_tag(options)
         lpath = lpath if isinstance(lpath, list) else make_path_posix(stringify_path(lpath))
         with require_same_directories(self._look_up):
             sources, targets = self._copy_planner.pair_paths(
@@ -397,7 +458,36 @@ class CacheFileSystem(StrictFileSystem):
             )
             if isinstance(lpath, str):
                 self._copy_planner.check_local_targets(os.path.abspath(lpath), sources, targets)
-            super().get(sources, targets, callback=callback, **options)
+            self._get_files(sources, targets, callback)
+
+    def _get_files(self, sources: list[str], targets: list[Any], callback: Callback) -> None:
+        """Export the listed files together, after the directories and the files inside them."""
+        listed = self._copy_planner.list_paths(sources)
+        counts = Counter(targets)
+        requests: dict[ClusterEntry, ExportRequest] = {}
+        others = []
+        for source, target in zip(sources, targets, strict=True):
+            name, tag = split_tag(self._strip_protocol(source))
+            entry = listed.find(name, tag)
+            if not isinstance(target, str | os.PathLike) or counts[target] > 1 or entry in requests:
+                others.append((source, target))
+            elif entry is not None and entry.kind != "tree":
+                output = os.fspath(target)
+                requests[entry] = build_export_request(TaskQuery(name, tag), output, overwrite=True)
+            elif entry is None and (entries := listed.list_below(name, tag)):
+                _make_folder_directory(target, entries)
+            else:
+                others.append((source, target))
+        for source, target in sorted(others, key=lambda pair: has_completion_name(pair[0])):
+            self.get_file(source, target)
+        if requests:
+            for directory in {request.path.parent for request in requests.values()}:
+                os.makedirs(directory, exist_ok=True)
+            client = self._connect_alone()
+            with translate_errors(sources[0]):
+                check_available(client, list(requests))  # An export would wait for a lost holder.
+                EntryExporter(client, os.urandom(8).hex()).export(requests)
+        _report_transfers(callback, list(zip(sources, targets, targets, strict=True)))
 
     def cp_file(self, path1: str, path2: str, **options: Any) -> None:
         """Copy the file `path1` to the name `path2`."""
@@ -425,22 +515,10 @@ class CacheFileSystem(StrictFileSystem):
         with require_same_directories(self._look_up):
             paths = self._copy_planner.pair_paths(path1, path2, recursive, maxdepth, self.isdir)
             keep_directories = recursive and maxdepth is None
-            for step in self._copy_planner.plan_copy(
+            plan = self._copy_planner.plan_copy(
                 *paths, keep_directories=keep_directories, ignored=ignored
-            ):
-                with suppress(*ignored), translate_errors(step.task.name):
-                    self._run_copy_step(step)
-
-    def _run_copy_step(self, step: CopyStep) -> None:
-        task, (name, tag) = step
-        if not task.path:
-            self._copy_entry(step, move=False)
-            return
-        # Only an export has the file's permissions, without which the copy could be more open.
-        with TemporaryDirectory(dir=get_scratch_directory()) as directory:
-            path = os.path.join(directory, "file")
-            self.get_file(join_tag(f"{task.name}/{task.path}", task.tag), path)
-            self.put_file(path, join_tag(name, tag))
+            )
+            self._run_copies(plan, move=False, ignored=ignored)
 
     def mv(
         self,
@@ -455,26 +533,55 @@ class CacheFileSystem(StrictFileSystem):
         The base class copies and then deletes `path1`, including anything that it did not copy.
         """
         refuse_tag(options)
-        for step in self._copy_planner.plan_move(path1, path2, recursive, maxdepth):
-            self._copy_entry(step, move=True)
+        self._run_copies(self._copy_planner.plan_move(path1, path2, recursive, maxdepth), move=True)
 
-    def _copy_entry(self, step: CopyStep, *, move: bool) -> None:
-        task, (name, tag) = step
-        if step.is_marker:
-            self._markers.add(name, tag)
-            if move:
-                self._markers.delete(task.name.removesuffix("/"), task.tag)
+    def _run_copies(
+        self, plan: CopyPlan, *, move: bool, ignored: tuple[type[OSError], ...] = ()
+    ) -> None:
+        copies = []
+        for step in plan.steps:
+            request = _build_copy_request(step, move=move)
+            if isinstance(step.task, ClusterEntry) and step.target[0]:
+                copies.append(EntryCopy(step.task, request))
+                continue
+            with suppress(*ignored), translate_errors(step.task.name):
+                self._copy_alone(step, request)
+        if not copies:
             return
-        source = TaskQuery(task.name, task.tag)
-        request = CopyRequest(
-            source, name, tag, replace=True, move=move, strict=True, spares_directory=True
-        )
-        target = TaskQuery(name, tag)
-        with translate_write_errors(self._connect, target), translate_errors(task.name):
-            self._connect().send(request)
+        client = self._connect_alone()
+        existing = list_entries(client, (copy.request.to_name for copy in copies))
+        for source, request in copies:
+            found = existing.find(request.to_name, request.destination.tag)
+            if found is not None and found.kind == "tree" != source.kind:
+                raise make_os_error(errno.EISDIR, request.to_name)
+        with translate_errors(copies[0].source.name):
+            copy_entries(
+                client, copies, existing.entries, self._checkouts, is_degraded=plan.is_degraded
+            )
+
+    def _copy_alone(self, step: CopyStep, request: CopyRequest) -> None:
+        if step.member:
+            # Only an export has the file's permissions, without which the copy could be more open.
+            with TemporaryDirectory(dir=get_scratch_directory()) as directory:
+                path = os.path.join(directory, "file")
+                self.get_file(join_tag(f"{step.task.name}/{step.member}", step.task.tag), path)
+                self.put_file(path, join_tag(*step.target))
+        elif step.target[0] or not step.is_marker:
+            with translate_write_errors(self._connect, request.destination):
+                self._connect().send(request)
+        elif request.move:  # The root has no marker.
+            self._markers.delete(step.task.name.removesuffix("/"), step.task.tag)
 
     def _connect(self) -> ControlClient:
         return self._cache._start_call(None)
+
+    def _connect_alone(self) -> ControlClient:
+        """Return a client for a command that aborts it when it is interrupted."""
+        return self._cache._clone()._start_call(None)
+
+    @property
+    def _checkouts(self) -> CheckoutCache:
+        return CheckoutCache(self._cache._checkout_root)
 
     def mkdir(self, path: str, create_parents: bool = True, **options: Any) -> None:
         """Do what `makedirs` does. As in S3, a folder needs no parent."""
@@ -499,17 +606,23 @@ class CacheFileSystem(StrictFileSystem):
         if one of the paths is missing or cannot be deleted.
         """
         refuse_tag(options)
-        tasks = self._delete_planner.plan(path, recursive=recursive, maxdepth=maxdepth)
-        for cid, tag in dict.fromkeys((task.name, task.tag) for task in tasks):
-            # Another client may have been faster.
-            with translate_errors(cid), suppress(EntryNotFound):
-                self._cache._delete(DeleteRequest(TaskQuery(cid, tag), strict=True))
+        self._delete(self._delete_planner.plan(path, recursive=recursive, maxdepth=maxdepth))
 
     def rm_file(self, path: str) -> None:
         """Delete one file on all nodes. `path` is not a pattern."""
-        (task,) = self._delete_planner.select_tasks(path, recursive=False, maxdepth=None)
-        with translate_errors(path):
-            self._cache._delete(DeleteRequest(TaskQuery(task.name, task.tag), strict=True))
+        self._delete(self._delete_planner.plan_file(path))
+
+    def _delete(self, plan: PrefixDeleteResult) -> None:
+        if not plan.deleted:
+            return
+        with translate_errors(plan.deleted[0].name):
+            result = delete_entries(self._connect_alone(), plan, self._checkouts, is_strict=True)
+            # Nobody would see that these have stayed, because they were written since the listing.
+            for entry in result.kept:
+                with suppress(EntryNotFound):  # Another client may have been faster.
+                    self._cache._delete(
+                        DeleteRequest(TaskQuery(entry.name, entry.tag), strict=True)
+                    )
 
     def expand_path(
         self, path: Any, recursive: bool = False, maxdepth: int | None = None, **options: Any
@@ -640,6 +753,40 @@ class CacheFileSystem(StrictFileSystem):
         prefix = f"{name}/" if name else ""
         tasks = require_complete(self._connect().list_cluster_tasks(prefix), prefix)
         return {task.name.removeprefix(prefix): task for task in tasks if task.tag == tag}
+
+
+def _build_copy_request(step: CopyStep, *, move: bool) -> CopyRequest:
+    task, (name, tag) = step
+    return CopyRequest(
+        TaskQuery(task.name, task.tag),
+        f"{name}/" if step.is_marker else name,
+        tag,
+        replace=True,
+        move=move,
+        strict=True,
+        spares_directory=True,
+    )
+
+
+def _make_folder_directory(path: Any, entries: Iterable[ClusterEntry]) -> None:
+    masks = (entry.mask for entry in entries if not is_marker(entry))
+    make_directory(os.fspath(path), derive_folder_mask(masks))
+
+
+def _report_transfers(callback: Callback, transfers: Sequence[tuple[str, Any, Any]]) -> None:
+    """Report finished transfers. Each has a source, a target, and the local one of the two."""
+    if callback is DEFAULT_CALLBACK:
+        return
+    callback.set_size(len(transfers))
+    for source, target, local_path in callback.wrap(transfers):
+        with callback.branched(source, target) as child:
+            _report_size(child, local_path)
+
+
+def _report_size(callback: Callback, path: Any) -> None:
+    if isinstance(path, str | os.PathLike) and os.path.isfile(path):
+        callback.set_size(size := os.path.getsize(path))
+        callback.relative_update(size)
 
 
 def _make_unlistable_error(path: str, name: str) -> OSError:
