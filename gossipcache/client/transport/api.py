@@ -327,7 +327,7 @@ class ControlClient:
                 try:
                     outcome = decode_result(type(entries[line.entry][0]), line.get_result())
                 except GossipcacheError as error:
-                    outcome = self._explain_refusal(entries[line.entry][0], error)
+                    outcome = error
                 yield line.entry, outcome, b"".join(response.iter_bytes(line.bytes or 0))
                 line = response.read_line()
             line.get_result()
