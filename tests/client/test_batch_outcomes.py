@@ -44,18 +44,21 @@ def test_export_files_gives_each_name_its_outcome_when_batch_cannot_have_it(
     assert (tmp_path / "out-2/medium").read_bytes() == FILES["sub/medium"]
 
 
+@pytest.mark.parametrize("is_cached", [True, False])
 def test_read_many_fails_only_the_corrupt_file(
-    daemon: EmbeddedDaemon, cache: Cache, tmp_path: Path
+    daemon: EmbeddedDaemon, cache: Cache, tmp_path: Path, is_cached: bool
 ) -> None:
-    files = make_files(5, 2 * MAX_BATCHED_FILE_BYTES)
+    files = make_files(8, 2 * MAX_BATCHED_FILE_BYTES)
+    reader = cache if is_cached else daemon.add_peer().cache
     cache.import_file(write_files(tmp_path / "set", files))
-    daemon.corrupt(files["001"][MAX_BATCHED_FILE_BYTES:][:32])
+    daemon.corrupt(files["002"][MAX_BATCHED_FILE_BYTES:][:32])
 
     with pytest.raises(PartialFailure) as caught:
-        cache.read_many(f"set/{path}" for path in files)
+        reader.read_many(f"set/{path}" for path in files)
 
-    assert list(caught.value.failures) == ["set/001"]
-    assert isinstance(caught.value.failures["set/001"], IntegrityError)
+    neighbours = set() if is_cached else {"set/001", "set/003"}  # A download takes whole pieces.
+    assert set(caught.value.failures) - neighbours == {"set/002"}
+    assert isinstance(caught.value.failures["set/002"], IntegrityError)
 
 
 @pytest.mark.parametrize("has_arrived", [False, True])

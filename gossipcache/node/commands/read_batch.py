@@ -32,7 +32,14 @@ from typing import NamedTuple, override
 import trio
 from msgspec.structs import replace
 
-from gossipcache.errors import Conflict, GossipcacheError, TimedOut, UsageError, normalize_error
+from gossipcache.errors import (
+    Conflict,
+    GossipcacheError,
+    IntegrityError,
+    TimedOut,
+    UsageError,
+    normalize_error,
+)
 from gossipcache.model.hints import LONGER_TIMEOUT_HINT
 from gossipcache.model.ids import TaskId, list_parent_names
 from gossipcache.model.modes import get_mask, split_mask
@@ -317,20 +324,22 @@ class _Batch:
             yield reader
 
     async def _read_directory(self, task_id: TaskId, positions: list[int]) -> None:
-        signed = self._versions[task_id]
+        signed, limit = self._versions[task_id], MAX_CONCURRENT_READS
         try:
             async with self._open(select_blob(signed)) as reader:
                 found = {position: self._find_member(reader, position) for position in positions}
                 files = [(position, file) for position, file in found.items() if file is not None]
-                await self._read_members(
-                    reader, dict(sorted(files, key=lambda item: item[1].offset))
-                )
+                files.sort(key=lambda item: item[1].offset)
+                try:
+                    await self._read_members(reader, dict(files))
+                except IntegrityError:
+                    limit = 1  # One corrupt piece ends a download for all who share it.
         except _READ_ERRORS as error:
             await self._fail(positions, error)
-        await for_each_concurrent(  # These are missing, subdirectories, or wanted in part.
+        await for_each_concurrent(  # Otherwise, these are missing, directories, or wanted in part.
             [position for position in positions if position in self._pending],
             lambda position: self._read_alone(position, signed),
-            limit=MAX_CONCURRENT_READS,
+            limit=limit,
         )
 
     def _find_member(self, reader: TaskReader, position: int) -> TaskByteRange | None:
@@ -338,6 +347,7 @@ class _Batch:
         return None if found is None else found[1]
 
     async def _read_members(self, reader: TaskReader, files: _Members) -> None:
+        """Deliver whole files. Raises `IntegrityError` if a corrupt piece ends their download."""
         source = reader.blob.source
         await self._send_members(
             {
@@ -389,6 +399,8 @@ class _Batch:
                     await self._stream(position, reader.iter_file(file), file.size)
                 except _READ_ERRORS as error:
                     await self._fail([position], error)
+                    if isinstance(error, IntegrityError) and reader.blob.source.has_download:
+                        raise
 
     # The third step
 
@@ -487,7 +499,7 @@ def _make_refusal(query: TaskQuery) -> UsageError:
 async def _wait_for_members(source: BlobSource, files: _Members) -> list[int]:
     """Return the first of `files` to read, or if it stalls, the others that have arrived."""
     first, file = next(iter(files.items()))
-    with suppress(*_READ_ERRORS):  # The read raises it again.
+    try:
         while len(files) > 1 and not source.has_range(file):
             with trio.move_on_after(STALL_S):
                 await source.wait_for_range(file)
@@ -495,4 +507,8 @@ async def _wait_for_members(source: BlobSource, files: _Members) -> list[int]:
             arrived = [position for position, other in files.items() if source.has_range(other)]
             if arrived:
                 return arrived
+    except IntegrityError:
+        raise  # It may be about any of the files.
+    except _READ_ERRORS:
+        pass  # The read raises it again.
     return [first]
