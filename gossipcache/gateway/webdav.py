@@ -25,11 +25,11 @@ from gossipcache.errors import (
 )
 from gossipcache.gateway.auth import current_token
 from gossipcache.gateway.context import FrontendContext
+from gossipcache.gateway.folders import copy_folder, delete_folder
 from gossipcache.gateway.frontend import Frontend
 from gossipcache.gateway.listing import PathLister
 from gossipcache.gateway.objects import CACHE_TTL_S, SANDBOX_HEADER, check_public_name, format_etag
 from gossipcache.gateway.paths import (
-    MAX_CONCURRENT_DELETES,
     PathInfo,
     PathResolver,
     build_metadata,
@@ -47,11 +47,10 @@ from gossipcache.model.ids import (
     normalize_cid,
 )
 from gossipcache.model.modes import split_mask
+from gossipcache.model.results import ClusterEntry
 from gossipcache.requests import CopyRequest, ImportRequest, TaskQuery
-from gossipcache.system.concurrency import map_concurrent
 
 URL_PREFIX = "/cache/"
-MAX_CONCURRENT_COPIES = 32
 MAX_EMPTIED_FOLDERS = 10_000
 EMPTIED_TTL_S = 3600.0
 HTML_HEADER = ("content-type", "text/html; charset=utf-8")
@@ -218,12 +217,16 @@ class WebDavFrontend(Frontend):
                 f"cannot delete {folder!r} on a condition: a folder has no version",
                 "delete its files one by one",
             )
-        files = []
-        async for entry in self._lister.iter_entries(folder):
-            if entry.directory_digest:
-                await self._paths.check_not_in_directory(entry.path)
-            files.append(TaskQuery(entry.path))
-        await map_concurrent(files, self.objects.delete, limit=MAX_CONCURRENT_DELETES)
+        files = set()
+        async with aclosing(self._lister.iter_entries(folder)) as paths:
+            async for entry in paths:
+                if entry.directory_digest:
+                    await self._paths.check_not_in_directory(entry.path)
+                files.add(entry.path)
+        entries = await self._list_untagged(folder) if files else []
+        await delete_folder(
+            self.objects, [item for item in entries if item.name in files and item.kind != "tree"]
+        )
         if files or folder in self._emptied:
             self._forget_folder(folder)
         await exchange.respond(204)
@@ -258,8 +261,8 @@ class WebDavFrontend(Frontend):
     async def _copy_collection(self, request: CopyRequest, depth: str) -> None:
         """Copy or move each entry of a folder to a new one. rclone renames a folder this way."""
         source, target = f"{request.task.cid}/", f"{request.to_name}/"
-        names = [task.name async for task in self.objects.iter_tasks(source) if not task.tag]
-        if not names:
+        entries = await self._list_untagged(source)
+        if not entries:
             raise make_no_such_file_error(source)
         if depth != "infinity":
             raise UsageError(f"invalid Depth: {depth!r}", "omit it to copy a folder")
@@ -270,16 +273,10 @@ class WebDavFrontend(Frontend):
             # With `Overwrite: T`, RFC 4918 would have us delete all that is there.
             error_type = PreconditionFailed if request.if_digest else Conflict
             raise error_type(f"cannot create the folder {target!r}: it exists", "delete it first")
-        copies = [
-            replace(
-                request,
-                task=TaskQuery(name),
-                to_name=target + name.removeprefix(source),
-                replace=False,
-            )
-            for name in names
-        ]
-        await map_concurrent(copies, self.objects.copy, limit=MAX_CONCURRENT_COPIES)
+        await copy_folder(self.objects, entries, request)
+
+    async def _list_untagged(self, folder: str) -> list[ClusterEntry]:
+        return [task async for task in self.objects.iter_tasks(folder) if not task.tag]
 
     async def _copy_file(self, request: CopyRequest) -> None:
         try:
