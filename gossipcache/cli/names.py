@@ -14,12 +14,11 @@ from gossipcache.cli.options import (
     task_argument,
 )
 from gossipcache.cli.output import format_task_name
-from gossipcache.client.commands.folder_listing import Folder
-from gossipcache.client.commands.name_lookup import look_up_name, retarget_copy
+from gossipcache.client.commands.dispatch import copy_name
 from gossipcache.model.results import ImportResult
 from gossipcache.model.units import format_count, format_size
 from gossipcache.requests import CopyRequest, RollbackRequest, TaskQuery
-lazy from gossipcache.client.commands.folders.copy import copy_folder
+lazy from gossipcache.model.folder_results import FolderCopyResult
 
 _copy_options = combine_decorators(
     click.argument("source", metavar="SRC"),
@@ -73,27 +72,17 @@ def rollback_command(options: GlobalOptions, /, **fields: Any) -> None:
 
 def _copy(options: GlobalOptions, source: str, tag: str, **fields: Any) -> None:
     request = CopyRequest(TaskQuery(source, tag), **fields)
-    with look_up_name(options.connect, request.task) as found:
-        if isinstance(found, Folder):
-            _copy_folder(options, found, request)
-            return
-        request = retarget_copy(request, found)
-        result = options.connect().send(request)
-    _print_result(options, result, _format_copy(request, result))
-
-
-def _copy_folder(options: GlobalOptions, folder: Folder, request: CopyRequest) -> None:
-    result = copy_folder(options.connect(), folder, request, options.open_checkouts())
-    summary = _format_copy(request, result)
-    _print_result(options, result, f"{summary}, {format_count(len(folder.files), 'file')}")
-
-
-def _format_copy(request: CopyRequest, result: ImportResult) -> str:
+    result = copy_name(options.connect, request, options.open_checkouts)
     verb = "moved" if request.move else "copied"
-    return f"{verb} {format_task_name(request.task)} to {format_task_name(result)}"
+    summary = f"{verb} {format_task_name(request.task)} to {format_task_name(result)}"
+    if not isinstance(result, ImportResult):
+        summary += f", {format_count(result.files, 'file')}"
+    _print_result(options, result, summary)
 
 
-def _print_result(options: GlobalOptions, result: ImportResult, summary: str) -> None:
+def _print_result(
+    options: GlobalOptions, result: ImportResult | FolderCopyResult, summary: str
+) -> None:
     for warning in result.warnings:
         options.warn(warning)
     options.print_result(result, [f"{summary}: {format_size(result.size)}"])

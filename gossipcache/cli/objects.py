@@ -1,8 +1,7 @@
 """The core file commands besides `import`: `export`, `stat` and `delete`."""
 
 import socket
-from collections.abc import Iterable, Iterator
-from pathlib import PurePath
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import click
@@ -29,13 +28,15 @@ from gossipcache.cli.output import (
     print_stderr,
 )
 from gossipcache.cli.output_paths import check_output_path
-from gossipcache.client.commands.export.command import build_export_request, export
+from gossipcache.client.commands.dispatch import (
+    delete_name,
+    export_name,
+    prepare_remote_export,
+    stat_name,
+)
 from gossipcache.client.commands.export.destination import is_stdout
-from gossipcache.client.commands.folder_listing import Folder
 from gossipcache.client.commands.name_lookup import (
-    explain_missed_deletion,
-    look_up_name,
-    strip_slash,
+    explain_miss,
 )
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import (
@@ -43,7 +44,7 @@ from gossipcache.errors import (
     FolderUnavailable,
     Interrupted,
 )
-from gossipcache.model.results import ExportResult, StatResult
+from gossipcache.model.results import DeleteResult, ExportResult, PrefixDeleteResult, StatResult
 from gossipcache.model.units import (
     escape_control_chars,
     format_count,
@@ -59,10 +60,9 @@ from gossipcache.requests import (
     TaskQuery,
 )
 lazy from gossipcache.cli.send import list_hosts, show_hosts
-lazy from gossipcache.client.commands.folders.export import export_folder, make_hosts_error
-lazy from gossipcache.client.commands.folders.stat import stat_folder
+lazy from gossipcache.client.commands.folder_listing import Folder
 lazy from gossipcache.client.commands.prefix_delete import plan_deletion, run_deletion
-lazy from gossipcache.client.commands.remote_export.command import RemoteExport
+lazy from gossipcache.model.folder_results import FolderStatResult
 
 
 @click.command("stat", epilog=format_examples("stat model -t v2", "stat run-7/step-900/"))
@@ -78,12 +78,18 @@ def stat_command(options: GlobalOptions, /, task: TaskQuery, **fields: Any) -> N
 
     For a folder, the exit code is 4 unless every file in it has a reachable copy.
     """
-    with look_up_name(options.connect, task) as found:
-        if isinstance(found, Folder):
-            _stat_folder(options, found, StatRequest(task, **fields))
-            return
-        request = StatRequest(found, **fields)
-        info = options.connect().send(request)
+    request = StatRequest(task, **fields)
+    try:
+        info = stat_name(options.connect, request)
+    except FolderUnavailable as error:
+        options.print_result(error.result, _format_folder(error.result))
+        raise
+    except EntryNotFound as error:
+        explain_miss(options.connect, task, error)
+        raise
+    if not isinstance(info, StatResult):
+        options.print_result(info, _format_folder(info))
+        return
     if request.local and not info.local.complete:
         raise EntryNotFound(
             f"{request.task.cid!r} is not fully cached on this node",
@@ -92,15 +98,6 @@ def stat_command(options: GlobalOptions, /, task: TaskQuery, **fields: Any) -> N
     for warning in info.warnings:
         options.warn(warning)
     options.print_result(info, _format_stat_result(info))
-
-
-def _stat_folder(options: GlobalOptions, folder: Folder, request: StatRequest) -> None:
-    try:
-        info = stat_folder(options.connect(), folder, request)
-    except FolderUnavailable as error:
-        options.print_result(error.result, _format_folder(error.result))
-        raise
-    options.print_result(info, _format_folder(info))
 
 
 @click.command(
@@ -138,46 +135,28 @@ def export_command(
     if target == "":
         raise click.UsageError("invalid output path: ''")
     target = target or "./"
-    with look_up_name(options.connect, task) as found:
-        if isinstance(found, Folder):
-            _export_folder(options, found, target, hosts, flags)
-            return
-        if hosts:
-            request = ExportRequest(found, PurePath(target), **flags)
-            _export_to_hosts(options, request, target, hosts)
-            return
-        check_output_path(options, found.cid, target)
-        request = build_export_request(found, target, **flags)
-        client = options.connect()
-        start_debug_log_if_requested()
-        with options.create_progress_bar("export", writes_stdout=is_stdout(target)) as bar:
-            result = export(client, request, bar)
-    print_export_result(options, result, target, dry_run=request.dry_run)
-
-
-def _export_folder(
-    options: GlobalOptions,
-    folder: Folder,
-    target: str,
-    hosts: tuple[str, ...],
-    flags: dict[str, Any],
-) -> None:
     if hosts:
-        raise make_hosts_error(folder)
-    check_output_path(options, folder.task.cid, target)
-    request = build_export_request(strip_slash(folder.task), target, **flags)
-    with options.create_progress_bar("export") as bar:
-        result = export_folder(options.connect(), folder, request, bar)
-    print_export_result(options, result, target, dry_run=request.dry_run)
+        _export_to_hosts(options, task, target, flags, list_hosts(hosts, None))
+        return
+    check_output_path(options, task.cid, target)
+    start_debug_log_if_requested()
+    with options.create_progress_bar("export", writes_stdout=is_stdout(target)) as bar:
+        result = export_name(options.connect, task, target, flags, bar)
+    print_export_result(options, result, target, dry_run=flags["dry_run"])
 
 
 def _export_to_hosts(
-    options: GlobalOptions, request: ExportRequest, target: str, hosts: tuple[str, ...]
+    options: GlobalOptions,
+    task: TaskQuery,
+    target: str,
+    flags: dict[str, Any],
+    hosts: Sequence[str],
 ) -> None:
-    client, names = options.connect(), list_hosts(hosts, None)
-    check_output_path(options, request.task.cid, target, hosts=names)
-    remote = RemoteExport(client, request, target, names, may_start_node=options.autostart)
-    with show_hosts(options, "this machine", dry_run=request.dry_run) as table:
+    check_output_path(options, task.cid, target, hosts=hosts)
+    remote = prepare_remote_export(
+        options.connect, task, target, flags, hosts, may_start_node=options.autostart
+    )
+    with show_hosts(options, "this machine", dry_run=flags["dry_run"]) as table:
         remote.run(table.update, table.set_summary, options.warn)
 
 
@@ -209,7 +188,9 @@ def print_beside_content(
 
 @click.command(
     "delete",
-    epilog=format_examples("delete model -t v2", "delete --prefix run-7/step- --keep-last 3"),
+    epilog=format_examples(
+        "delete model -t v2", "delete run-7/step-3/", "delete --prefix run-7/step- --keep-last 3"
+    ),
 )
 @task_argument("digest", "publisher", optional=True)
 @click.option("--prefix", metavar="PREFIX", help="Delete all names that start with PREFIX.")
@@ -236,12 +217,12 @@ def delete_command(
     may_prompt: bool,
     **flags: Any,
 ) -> None:
-    """Delete a file or directory from all nodes.
+    """Delete a file, directory or folder from all nodes.
 
     A machine that is offline removes its copy when it returns. 'rm' is the same command.
 
     Checkouts returned by Cache.get() are removed too; exported files are not. On a terminal, the
-    command prompts before deleting an entry that another node published.
+    command prompts before deleting a folder, or an entry that another node published.
 
     With --prefix, the command always prompts on a terminal. If the listing may be incomplete, it
     deletes nothing and exits with code 5. For --keep-last, each tag of a name counts as one, and so
@@ -261,13 +242,18 @@ def delete_command(
 
 
 def _delete_task(options: GlobalOptions, request: DeleteRequest, may_prompt: bool) -> None:
-    client, name = options.connect(), format_task_name(request.task)
-    if may_prompt and not request.local:
-        _confirm_delete(client, request.task)
-    with explain_missed_deletion(options.connect, request):
-        result = client.send(request)
-    options.open_checkouts().remove_task(request.task)
+    def confirm(target: TaskQuery | Folder) -> None:
+        if may_prompt and not request.local:
+            _confirm_delete(options.connect(), target)
+
+    result = delete_name(options.connect, request, options.open_checkouts, confirm)
+    name = format_task_name(request.task)
     summary = f"deleted the local copy of {name}" if request.local else f"deleted {name}"
+    if not isinstance(result, DeleteResult):
+        entries = format_count(len(result.deleted), "name")
+        options.print_result(result, [f"{summary}, {entries}"])
+        _note_pending_copies(options, result)
+        return
     if result.unpinned:
         summary += ", and unpinned it"
     options.print_result(result, [summary])
@@ -299,18 +285,25 @@ def _delete_prefix(
     options.print_result(result, lines)
     if error is not None:
         raise error
-    if result.pending:
-        machines = format_count(len(result.pending), "machine")
-        options.notify(f"note: the copies on {machines} will be removed later")
+    _note_pending_copies(options, result)
     if not lines:
         options.notify(f"no names start with {prefix!r}")
 
 
-def _confirm_delete(client: ControlClient, task: TaskQuery) -> None:
-    """Ask for confirmation before deleting a task that another node published.
+def _note_pending_copies(options: GlobalOptions, result: PrefixDeleteResult) -> None:
+    if result.pending:
+        machines = format_count(len(result.pending), "machine")
+        options.notify(f"note: the copies on {machines} will be removed later")
+
+
+def _confirm_delete(client: ControlClient, task: TaskQuery | Folder) -> None:
+    """Ask for confirmation before deleting a folder, or a task that another node published.
 
     Raises `Interrupted` if the user declines.
     """
+    if not isinstance(task, TaskQuery):
+        _confirm(client, f"Delete {format_task_names(task.entries)} from all nodes?")
+        return
     try:
         versions = client.send(HistoryRequest(task)).versions
     except EntryNotFound:
@@ -331,7 +324,7 @@ def _confirm(client: ControlClient, prompt: str) -> None:
         raise Interrupted("deletion cancelled", "pass --yes to skip the prompt")
 
 
-def _format_folder(info: StatResult) -> list[str]:
+def _format_folder(info: FolderStatResult) -> list[str]:
     fields = [
         ("folder", format_task_name(info)),
         ("files", str(info.files)),

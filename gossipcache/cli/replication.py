@@ -3,7 +3,6 @@
 from typing import Any
 
 import click
-from msgspec.structs import replace
 
 from gossipcache.cli.follow import stat_or_warn
 from gossipcache.cli.options import (
@@ -15,9 +14,8 @@ from gossipcache.cli.options import (
     task_argument,
 )
 from gossipcache.cli.output import format_table, format_task_name, format_transfer_size
-from gossipcache.client.commands.folder_listing import Folder
-from gossipcache.client.commands.folders.push import push_folder
-from gossipcache.client.commands.name_lookup import check_has_versions, look_up_name
+from gossipcache.client.commands.dispatch import push_name
+from gossipcache.client.commands.name_lookup import check_has_versions
 from gossipcache.errors import PartialFailure, UsageError
 from gossipcache.model.results import PinnedEntry, PushedCopy
 from gossipcache.model.units import format_count
@@ -41,14 +39,8 @@ def push_command(options: GlobalOptions, /, **fields: Any) -> None:
     request = PushRequest(**fields)
     if not request.to:
         raise UsageError("missing option '--to'", "add '--to all', or name a node or zone")
-    with (
-        look_up_name(options.connect, request.task) as found,
-        options.create_progress_bar("copying") as bar,
-    ):
-        if isinstance(found, Folder):
-            result = push_folder(options.connect(), found, request, bar)
-        else:
-            result = options.connect().send(replace(request, task=found), bar)
+    with options.create_progress_bar("copying") as bar:
+        result = push_name(options.connect, request, bar)
     for warning in result.warnings:
         options.warn(warning)
     options.print_result(result, map(_format_copy_state, result.copies))

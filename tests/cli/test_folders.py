@@ -11,7 +11,14 @@ import trio
 
 from gossipcache import AsyncCache, Cache, Progress
 from gossipcache.client.transport.api import ControlClient
-from gossipcache.errors import Conflict, EntryNotFound, PartialFailure, TimedOut, UsageError
+from gossipcache.errors import (
+    Conflict,
+    EntryNotFound,
+    NotPermitted,
+    PartialFailure,
+    TimedOut,
+    UsageError,
+)
 from gossipcache.model.results import ClusterTasks, NamedNode
 from tests.cli.conftest import RunCli
 from tests.embedded import EmbeddedDaemon
@@ -192,14 +199,24 @@ def test_hint_names_folder_when_slash_is_missing(run: RunCli, cache: Cache) -> N
     assert "folder" not in caught.value.hint
 
 
-def test_hint_of_deletion_removes_the_folder(run: RunCli, cache: Cache) -> None:
-    with pytest.raises(EntryNotFound) as caught:
-        cache.delete("run/3/")
-    assert "delete --prefix run/3/" in caught.value.hint
-    assert "delete --prefix run/3/" in run("--json", "delete", "run/3/").error["hint"]
-    assert "--prefix" not in run("--json", "delete", "--local", "run/3/").error["hint"]
-    assert run("delete", "--prefix", "run/3/").code == 0
-    assert [entry.name for entry in cache.list()] == ["run/30/a"]
+def test_delete_removes_the_entries_of_the_tag(run: RunCli, cache: Cache) -> None:
+    path = cache.get("run/3/")
+    for missing in ("run/3", "run/3//", "run//", "run/3/a/"):
+        assert run("delete", missing).code == EntryNotFound.exit_code
+    assert run("delete", "run/3/", "--digest", "blake3:00").code == UsageError.exit_code
+    assert len(run("--json", "delete", "run/3/").json["deleted"]) == len(FILES)
+    assert [entry.name for entry in cache.list()] == ["run/3/tagged", "run/30/a"]
+    assert not path.exists()
+    assert [entry.name for entry in cache.delete("run/3/", "v1").deleted] == ["run/3/tagged"]
+
+
+def test_local_delete_frees_only_this_node(daemon: EmbeddedDaemon, cache: Cache) -> None:
+    with pytest.raises(NotPermitted):
+        cache.delete("run/30/", local=True)
+    peer = daemon.add_peer("target")
+    cache.push("run/30/", to="target")
+    peer.cache.delete("run/30/", local=True)
+    assert (peer.cache.list("run/30/", local=True), cache.read("run/30/a")) == ((), b"other")
 
 
 def list_names(cache: Cache, prefix: str) -> list[str]:

@@ -6,7 +6,6 @@ from contextlib import contextmanager, suppress
 
 from msgspec.structs import replace
 
-from gossipcache.client.commands.folder_listing import Folder, check_unconstrained, list_folder
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import Conflict, EntryNotFound, GossipcacheError, UsageError
 from gossipcache.model.hints import format_command
@@ -14,12 +13,12 @@ from gossipcache.model.ids import encode_task_name
 from gossipcache.model.results import ResolveResult
 from gossipcache.requests import (
     CopyRequest,
-    DeleteRequest,
     ListRequest,
     ResolveRequest,
     StatusRequest,
     TaskQuery,
 )
+lazy from gossipcache.client.commands.folder_listing import Folder, check_unconstrained, list_folder
 
 Connect = Callable[[], ControlClient]
 
@@ -44,6 +43,18 @@ def find_target(connect: Connect, task: TaskQuery) -> TaskQuery | Folder:
         check_unconstrained(task)
         return folder
     return stripped
+
+
+def find_deletion_target(connect: Connect, task: TaskQuery) -> TaskQuery | Folder:
+    """Like `find_target`, but never drop the slash, and prefer an entry that hides a folder."""
+    encode_task_name(task.cid, "")
+    if not task.cid.endswith("/"):
+        return task
+    folder = list_folder(connect(), task)
+    if not folder.entries or any(entry.name == task.cid for entry in folder.files):
+        return task
+    check_unconstrained(task)
+    return folder
 
 
 def _check_hides_nothing(client: ControlClient, task: TaskQuery, literal: ResolveResult) -> None:
@@ -97,7 +108,7 @@ def look_up_name(connect: Connect, task: TaskQuery) -> Iterator[TaskQuery | Fold
         yield target
     except EntryNotFound as error:
         if isinstance(target, TaskQuery):
-            explain_miss(connect, target, error)
+            explain_miss(connect, task, error)
         raise
 
 
@@ -146,9 +157,9 @@ def check_has_versions(connect: Connect, task: TaskQuery, verb: str) -> None:
 
 def explain_miss(connect: Connect, task: TaskQuery, error: GossipcacheError) -> None:
     """Tell in `error` how to name the folder that was probably meant."""
-    prefix = f"{task.cid}/"
-    tags = list_folder_tags(connect, task.cid)
-    if not tags:
+    name = strip_slash(task).cid
+    prefix, tags = f"{name}/", list_folder_tags(connect, name)
+    if not tags or (task.cid == prefix and task.tag in tags):
         return
     error.message += f", but names that start with {prefix!r} exist"
     error.hint = f"for that folder, use {shlex.quote(prefix)} as the name"
@@ -158,23 +169,6 @@ def explain_miss(connect: Connect, task: TaskQuery, error: GossipcacheError) -> 
         error.hint += ", and omit the tag"
     else:
         error.hint += f", with `tag={tags[0]!r}`"
-
-
-@contextmanager
-def explain_missed_deletion(connect: Connect, request: DeleteRequest) -> Iterator[None]:
-    """Tell how to delete a folder, if the deletion in the block takes its name for an entry's."""
-    try:
-        yield
-    except EntryNotFound as error:
-        cid = request.task.cid
-        # A user who only meant to free this machine's disk must not be told to delete everywhere.
-        if request.local or not cid.endswith("/"):
-            raise
-        if list_folder_tags(connect, cid.removesuffix("/")):
-            error.message += ", but names that start with it exist"
-            command = format_command("delete", options=("--prefix", cid))
-            error.hint = f"to delete all of them, with any tag, run {command}"
-        raise
 
 
 def list_folder_tags(connect: Connect, name: str) -> list[str]:

@@ -25,7 +25,6 @@ from fsspec.implementations.local import make_path_posix
 from fsspec.utils import stringify_path
 from msgspec.structs import replace
 
-from gossipcache.client.checkouts.cache import CheckoutCache
 from gossipcache.client.commands.batches import import_files
 from gossipcache.client.commands.export.command import build_export_request
 from gossipcache.client.commands.export.fetching import get_scratch_directory
@@ -556,7 +555,11 @@ class CacheFileSystem(StrictFileSystem):
                 raise make_os_error(errno.EISDIR, request.to_name)
         with translate_errors(copies[0].source.name):
             copy_entries(
-                client, copies, existing.entries, self._checkouts, is_degraded=plan.is_degraded
+                client,
+                copies,
+                existing.entries,
+                self._cache._open_checkouts(),
+                is_degraded=plan.is_degraded,
             )
 
     def _copy_alone(self, step: CopyStep, request: CopyRequest) -> None:
@@ -578,10 +581,6 @@ class CacheFileSystem(StrictFileSystem):
     def _connect_alone(self) -> ControlClient:
         """Return a client for a command that aborts it when it is interrupted."""
         return self._cache._clone()._start_call(None)
-
-    @property
-    def _checkouts(self) -> CheckoutCache:
-        return CheckoutCache(self._cache._checkout_root)
 
     def mkdir(self, path: str, create_parents: bool = True, **options: Any) -> None:
         """Do what `makedirs` does. As in S3, a folder needs no parent."""
@@ -616,7 +615,9 @@ class CacheFileSystem(StrictFileSystem):
         if not plan.deleted:
             return
         with translate_errors(plan.deleted[0].name):
-            result = delete_entries(self._connect_alone(), plan, self._checkouts, is_strict=True)
+            result = delete_entries(
+                self._connect_alone(), plan, self._cache._open_checkouts(), is_strict=True
+            )
             # Nobody would see that these have stayed, because they were written since the listing.
             for entry in result.kept:
                 with suppress(EntryNotFound):  # Another client may have been faster.

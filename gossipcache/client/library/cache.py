@@ -17,6 +17,7 @@ from gossipcache import requests
 from gossipcache.client.autostart import ensure_node_listening
 from gossipcache.client.checkouts.cache import CheckoutCache, look_up_tasks
 from gossipcache.client.checkouts.repair import has_links, repair_checkout
+from gossipcache.client.commands import dispatch
 from gossipcache.client.commands.batches import (
     export_files,
     import_files,
@@ -26,21 +27,14 @@ from gossipcache.client.commands.batches import (
 from gossipcache.client.commands.export.command import build_export_request, export
 from gossipcache.client.commands.export.member_paths import check_not_member
 from gossipcache.client.commands.folder_listing import Folder, list_folder, require_complete
-from gossipcache.client.commands.folders.copy import copy_folder
-from gossipcache.client.commands.folders.export import export_folder, make_hosts_error
-from gossipcache.client.commands.folders.push import push_folder
-from gossipcache.client.commands.folders.stat import stat_folder
 from gossipcache.client.commands.import_.command import import_path
 from gossipcache.client.commands.import_.source_modes import add_mask, read_content_mask
 from gossipcache.client.commands.import_.sources import choose_name
 from gossipcache.client.commands.maintenance import collect_garbage, collect_status
 from gossipcache.client.commands.name_lookup import (
     check_has_versions,
-    explain_missed_deletion,
     find_target,
     look_up_name,
-    retarget_copy,
-    strip_slash,
 )
 from gossipcache.client.commands.once import UNLIMITED_SLOTS, get_or_create, move_output
 from gossipcache.client.commands.prefix_delete import plan_deletion, run_deletion
@@ -106,15 +100,15 @@ from gossipcache.requests import (
     DEFAULT_TIMEOUT_S,
     DELETE_TIMEOUT_S,
     MAX_SMALL_IMPORT_BYTES,
-    ExportRequest,
     ImportRequest,
     TaskQuery,
     Version,
 )
 from gossipcache.system.filesystem import ROOT_UID
 lazy from gossipcache.client.commands.folders.entry_exports import is_small
-lazy from gossipcache.client.commands.remote_export.command import RemoteExport
+lazy from gossipcache.client.commands.folders.export import export_folder
 lazy from gossipcache.client.commands.spread.command import import_spread
+lazy from gossipcache.model.folder_results import FolderCopyResult, FolderStatResult
 
 MAX_FOLDER_RELISTINGS = 2
 """How often `get` starts over because a file of the folder has changed."""
@@ -134,8 +128,8 @@ class Cache:
 
     These arguments have the same meaning in every method:
         name: The entry's name, such as "model" or "team/data.parquet". `export`, `get`, `stat`,
-            `exists`, `copy`, `move` and `push` also take a *folder*, such as "run/step-3/", which
-            stands for all entries of the tag whose names start with it.
+            `exists`, `copy`, `move`, `push` and `delete` also take a *folder*, such as "run/3/",
+            which stands for all entries of the tag whose names start with it.
         tag: A version tag, such as "v1". Each tag of a name is a separate entry.
         digest: Accept only content with this digest: "sha256:…", "blake3:…" or "tree:…".
         publisher: Accept only content published by the node with this id, in hex.
@@ -510,7 +504,7 @@ class Cache:
         if self._checkout_root != self._home.checkouts_path and not self._home.is_visited_by_root():
             with suppress(OSError):  # The link already exists, or this user has no node.
                 self._home.checkouts_link_path.symlink_to(self._checkout_root)
-        checkouts, look_up = CheckoutCache(self._checkout_root), partial(look_up_tasks, client)
+        checkouts, look_up = self._open_checkouts(), partial(look_up_tasks, client)
         slots = self._file_slots
         hold_slot = slots.hold_for_output if is_stored else slots.hold_for_download
         if slots is UNLIMITED_SLOTS or os.path.exists(checkouts.locate(key, size_bytes)):
@@ -570,7 +564,7 @@ class Cache:
             task = TaskQuery(name, token, f"private:{token}")
             size_bytes = sum(path.lstat().st_size for path in (output, *output.rglob("*")))
             move, look_up = partial(move_output, output), partial(look_up_tasks, client)
-            checkouts = CheckoutCache(self._checkout_root)
+            checkouts = self._open_checkouts()
             return checkouts.get_or_create(task, size_bytes, move, look_up, client.back_off)
 
         path, imported = get_or_create(
@@ -927,8 +921,7 @@ class Cache:
             UsageError: If `delete` would empty your home or an unrelated directory. Also if `path`
                 is a string that names a member, such as "gpu3:data".
         """
-        deadline = Deadline(timeout_s)
-        connect = partial(self._connect, deadline)
+        connect = partial(self._clone()._connect, Deadline(timeout_s))
         task = TaskQuery(name, tag, digest, publisher, version)
         flags = {
             "local": local,
@@ -951,18 +944,11 @@ class Cache:
             hosts = [hosts] if isinstance(hosts, str) else list(hosts)
         if isinstance(path, str):  # A `Path` has lost the `./` that would exempt it.
             check_not_member(connect, path, hosts or (), _suggest_arguments)
-        with look_up_name(connect, task) as found:
-            if isinstance(found, Folder):
-                if hosts is not None:
-                    raise make_hosts_error(found)
-                request = build_export_request(strip_slash(task), target, **options)
-                return export_folder(self._clone()._connect(deadline), found, request, progress)
-            if hosts is None:
-                request = build_export_request(found, target, **options)
-                return export(connect(), request, progress)
-            target = os.fspath(path)  # Each host expands `~` for itself.
-            request = ExportRequest(found, PurePath(target), **options)
-            remote = RemoteExport(connect(), request, target, hosts, may_start_node=self._start)
+        if hosts is None:
+            return dispatch.export_name(connect, task, target, options, progress)
+        remote = dispatch.prepare_remote_export(
+            connect, task, os.fspath(path), options, hosts, may_start_node=self._start
+        )
         return remote.run_for_library(progress)
 
     def export_files(
@@ -1025,7 +1011,7 @@ class Cache:
         publisher: str | None = None,
         local: bool = False,
         timeout_s: float | None = None,
-    ) -> StatResult:
+    ) -> StatResult | FolderStatResult:
         """Return an entry's size, digest and publisher, and the nodes that have it.
 
         For a folder, return the number of its `files`, their `size` and their `fewest_copies`.
@@ -1042,10 +1028,7 @@ class Cache:
         connect = partial(self._connect, Deadline(timeout_s))
         task = TaskQuery(name, tag, digest, publisher)
         request = requests.StatRequest(task, local, timeout_s or DEFAULT_TIMEOUT_S)
-        found = find_target(connect, task)
-        if isinstance(found, Folder):
-            return stat_folder(connect(), found, request)
-        return connect().send(replace(request, task=found))
+        return dispatch.stat_name(connect, request)
 
     def watch(
         self, name: str, tag: str = "", *, timeout_s: float | None = None
@@ -1121,10 +1104,7 @@ class Cache:
         task = TaskQuery(name, tag, digest, publisher)
         names = (to,) if isinstance(to, str) else tuple(to)
         request, client = requests.PushRequest(task, names, no_wait), self._start_call(timeout_s)
-        with look_up_name(lambda: client, task) as found:
-            if isinstance(found, Folder):
-                return push_folder(client, found, request, progress)
-            return client.send(replace(request, task=found), progress)
+        return dispatch.push_name(lambda: client, request, progress)
 
     def copy(
         self,
@@ -1135,7 +1115,7 @@ class Cache:
         to_tag: str | None = None,
         replace: bool = False,
         timeout_s: float | None = None,
-    ) -> ImportResult:
+    ) -> ImportResult | FolderCopyResult:
         """Give an entry's content another name, without transferring or storing it again.
 
         Args:
@@ -1164,18 +1144,17 @@ class Cache:
         to_tag: str | None = None,
         replace: bool = False,
         timeout_s: float | None = None,
-    ) -> ImportResult:
+    ) -> ImportResult | FolderCopyResult:
         """Rename an entry. This is `copy`, with the same arguments, followed by `delete`."""
         task = TaskQuery(source, tag)
         request = requests.CopyRequest(task, destination, to_tag, replace, move=True)
         return self._copy(request, timeout_s)
 
-    def _copy(self, request: requests.CopyRequest, timeout_s: float | None) -> ImportResult:
+    def _copy(
+        self, request: requests.CopyRequest, timeout_s: float | None
+    ) -> ImportResult | FolderCopyResult:
         client = self._clone()._start_call(timeout_s)
-        with look_up_name(lambda: client, request.task) as found:
-            if isinstance(found, Folder):
-                return copy_folder(client, found, request, CheckoutCache(self._checkout_root))
-            return client.send(retarget_copy(request, found))
+        return dispatch.copy_name(lambda: client, request, self._open_checkouts)
 
     def rollback(self, name: str, tag: str = "", *, timeout_s: float | None = None) -> ImportResult:
         """Make the previous version of an entry current again. A second call undoes the first.
@@ -1196,8 +1175,8 @@ class Cache:
         local: bool = False,
         force: bool = False,
         timeout_s: float | None = None,
-    ) -> DeleteResult:
-        """Delete an entry from all nodes, along with the checkouts returned by `get`.
+    ) -> DeleteResult | PrefixDeleteResult:
+        """Delete an entry or a folder from all nodes, with the checkouts returned by `get`.
 
         Exported files are not affected.
 
@@ -1208,25 +1187,24 @@ class Cache:
 
         Returns:
             A result whose `copies` lists the outcome on each node. A node that did not confirm in
-            time removes its copy when it learns of the deletion.
+            time removes its copy when it learns of the deletion. For a folder, a result that lists
+            the `deleted` entries.
 
         Raises:
             EntryNotFound: If the entry does not exist.
             NotPermitted: If the caller may not delete the entry.
+            PartialFailure: If a part of a folder has stayed, or was written in the meantime.
             TimedOut: If the deletion cannot be recorded in time.
         """
         task = TaskQuery(name, tag, digest, publisher)
         request = requests.DeleteRequest(task, local, force, timeout_s or DELETE_TIMEOUT_S)
-        return self._delete(request, timeout_s)
+        client = self._clone()._start_call(timeout_s)  # An interrupt aborts it.
+        return dispatch.delete_name(lambda: client, request, self._open_checkouts)
 
-    def _delete(
-        self, request: requests.DeleteRequest, timeout_s: float | None = None
-    ) -> DeleteResult:
-        client = self._start_call(timeout_s)
-        with explain_missed_deletion(lambda: client, request):
-            result = client.send(request)
-        CheckoutCache(self._checkout_root).remove_task(request.task)
-        return result
+    def _delete(self, request: requests.DeleteRequest) -> None:
+        """Delete one entry, even if its name is that of a folder."""
+        self._start_call(None).send(request)
+        self._open_checkouts().remove_task(request.task)
 
     def delete_prefix(
         self,
@@ -1256,7 +1234,7 @@ class Cache:
         plan = plan_deletion(client, prefix, keep_last)
         if dry_run:
             return plan
-        checkouts = CheckoutCache(self._checkout_root)
+        checkouts = self._open_checkouts()
         result, error = run_deletion(client, plan, checkouts, timeout_s or DELETE_TIMEOUT_S)
         if error is not None:
             raise error
@@ -1355,7 +1333,7 @@ class Cache:
         Raises:
             NotPermitted: On a system-wide node, after freeing the caller's own files.
         """
-        checkouts, request = CheckoutCache(self._checkout_root), requests.GcRequest(dry_run, all)
+        checkouts, request = self._open_checkouts(), requests.GcRequest(dry_run, all)
         result, refusal = collect_garbage(self._start_call(timeout_s), checkouts, request)
         if refusal is not None:
             raise refusal
@@ -1369,6 +1347,9 @@ class Cache:
     def members(self, *, timeout_s: float | None = None) -> tuple[MemberInfo, ...]:
         """List the members of the cluster."""
         return self._start_call(timeout_s).send(requests.MembersRequest()).members
+
+    def _open_checkouts(self) -> CheckoutCache:
+        return CheckoutCache(self._checkout_root)
 
     def _start_call(self, timeout_s: float | None) -> ControlClient:
         return self._connect(Deadline(timeout_s))

@@ -20,6 +20,7 @@ from gossipcache.client.commands.name_lookup import strip_slash, try_resolve
 from gossipcache.client.commands.prefix_delete import delete_entries
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import Conflict, GossipcacheError, PartialFailure, UsageError
+from gossipcache.model.folder_results import FolderCopyResult
 from gossipcache.model.ids import encode_task_name
 from gossipcache.model.results import ClusterEntry, ImportResult, PrefixDeleteResult
 from gossipcache.model.units import format_truncated_list
@@ -45,7 +46,7 @@ class EntryCopy(NamedTuple):
 
 def copy_folder(
     client: ControlClient, folder: Folder, request: CopyRequest, checkouts: CheckoutCache
-) -> ImportResult:
+) -> FolderCopyResult:
     """Give each entry of `folder` its name in the folder `request.destination`.
 
     An interrupt aborts `client`.
@@ -77,16 +78,11 @@ def copy_folder(
     others = [name for name in existing_files if name not in names]
     if others:
         warnings.append(f"{target.display_name} also has {format_truncated_list(others)}")
-    return ImportResult(
+    return FolderCopyResult(
         name=target.cid,
         tag=target.tag,
-        entry_id="",
         size=folder.size,
-        digest="",
-        piece_size=0,
-        pieces=0,
-        publisher="",
-        record_copies=min((result.record_copies for result in results), default=0),
+        files=len(folder.files),
         already_present=all(result.already_present for result in results),
         seconds=time.monotonic() - started,
         warnings=tuple(dict.fromkeys(warnings)),

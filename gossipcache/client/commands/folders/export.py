@@ -82,13 +82,6 @@ def export_folder(
     return replace(result, seconds=time.monotonic() - started)
 
 
-def make_hosts_error(folder: Folder) -> UsageError:
-    return UsageError(
-        f"cannot export {folder.task.display_name} on other machines: it is a folder",
-        "omit `hosts`, and export it on each of them",
-    )
-
-
 def _check_options(folder: Folder, request: ExportRequest) -> None:
     name = folder.task.display_name
     if request.delete:

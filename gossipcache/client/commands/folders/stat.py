@@ -13,15 +13,16 @@ from gossipcache.client.commands.folder_listing import (
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.client.transport.deadline import Deadline
 from gossipcache.errors import EntryNotFound, FolderUnavailable
+from gossipcache.model.folder_results import FolderStatResult
 from gossipcache.model.hints import format_command
-from gossipcache.model.results import ClusterEntry, HolderProbe, LocalCopy, StatResult
+from gossipcache.model.results import ClusterEntry, HolderProbe
 from gossipcache.model.units import format_count, format_truncated_list
 from gossipcache.requests import StatRequest, TaskQuery
 
 RELIST_INTERVAL_S = 0.5
 
 
-def stat_folder(client: ControlClient, folder: Folder, request: StatRequest) -> StatResult:
+def stat_folder(client: ControlClient, folder: Folder, request: StatRequest) -> FolderStatResult:
     """Describe `folder`. Its listing names the holders, and each of them is probed once.
 
     Raises:
@@ -30,7 +31,7 @@ def stat_folder(client: ControlClient, folder: Folder, request: StatRequest) -> 
     """
     if request.local:
         check_cached(client, folder)
-        return _describe(folder, dict.fromkeys(folder.files, 1), cached=folder.files)
+        return _describe(folder, dict.fromkeys(folder.files, 1))
     patience = Deadline(min(client.deadline.remaining_s, request.timeout_s or math.inf))
     while True:
         probe = probe_holders(client, folder.files)
@@ -46,8 +47,7 @@ def stat_folder(client: ControlClient, folder: Folder, request: StatRequest) -> 
         if not folder.entries:
             raise EntryNotFound(f"cannot find {folder.task.display_name}: it was deleted")
     copies = {entry: _count_reachable_copies(entry, probe) for entry in folder.files}
-    cached = [entry for entry in folder.files if _is_held_by(entry, probe.node)]
-    result = _describe(folder, copies, cached=cached)
+    result = _describe(folder, copies)
     if result.unavailable:
         raise _make_unavailable_error(result)
     return result
@@ -81,41 +81,21 @@ def _count_reachable_copies(entry: ClusterEntry, probe: HolderProbe) -> int:
     return count
 
 
-def _is_held_by(entry: ClusterEntry, node: str) -> bool:
-    return any(holder.node == node for holder in entry.holders)
-
-
-def _describe(
-    folder: Folder, copies: dict[ClusterEntry, int], *, cached: list[ClusterEntry]
-) -> StatResult:
-    newest = max(copies or folder.entries, key=lambda entry: entry.last_change)
-    return StatResult(
+def _describe(folder: Folder, copies: dict[ClusterEntry, int]) -> FolderStatResult:
+    return FolderStatResult(
         name=folder.task.cid,
         tag=folder.task.tag,
-        entry_id="",
         size=folder.size,
-        digest="",
-        piece_size=0,
-        pieces=0,
-        kind="folder",
-        publisher=newest.publisher.node,
-        owner=None,
-        replicas=(),
-        holders=(),
-        local=LocalCopy(present=bool(cached), complete=len(cached) == len(copies), pinned=False),
-        expires_at=None,
-        names={newest.publisher.node: newest.publisher.name},
-        created_at=newest.created_at,
         files=len(copies),
         fewest_copies=min(copies.values(), default=1),  # A marker is read from its record.
         unavailable=tuple(entry.name for entry, count in copies.items() if not count),
     )
 
 
-def _make_unavailable_error(result: StatResult) -> FolderUnavailable:
+def _make_unavailable_error(result: FolderStatResult) -> FolderUnavailable:
     command = format_command("stat", result.unavailable[0], tag=result.tag)
     error = FolderUnavailable(
-        f"cannot read {len(result.unavailable)} of {format_count(result.files or 0, 'file')} in"
+        f"cannot read {len(result.unavailable)} of {format_count(result.files, 'file')} in"
         f" {result.name!r}: no copy of {format_truncated_list(result.unavailable)} is reachable",
         f"run {command} to see which machines had it",
     )
