@@ -11,10 +11,6 @@ from itertools import takewhile
 
 from msgspec.structs import replace
 
-from gossipcache.client.commands.export.command import export
-from gossipcache.client.commands.export.destination import is_regular_destination
-from gossipcache.client.commands.import_.command import import_path
-from gossipcache.client.commands.import_.sources import read_small_file
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import (
     GossipcacheError,
@@ -37,6 +33,10 @@ from gossipcache.requests import (
     ImportRequest,
 )
 from gossipcache.system.thread_call import ThreadCall
+lazy from gossipcache.client.commands.export.command import export
+lazy from gossipcache.client.commands.export.destination import is_regular_destination
+lazy from gossipcache.client.commands.import_.command import import_path
+lazy from gossipcache.client.commands.import_.sources import read_small_file
 lazy from gossipcache.files.batch import SmallFile, write_small_files
 lazy from gossipcache.files.output_options import FileAttributes, OutputOptions
 lazy from gossipcache.model.write_order import (

@@ -11,7 +11,6 @@ from gossipcache.client.commands.batches import (
     run_remaining,
 )
 from gossipcache.client.commands.folder_listing import require_complete
-from gossipcache.client.commands.retention import select_kept
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import (
     Conflict,
@@ -39,6 +38,7 @@ from gossipcache.requests import (
     ResolveRequest,
     TaskQuery,
 )
+lazy from gossipcache.client.commands.retention import select_kept
 
 _Outcome = list[str] | GossipcacheError
 """The nodes that have yet to drop their copies of a deleted entry, or why it has stayed."""

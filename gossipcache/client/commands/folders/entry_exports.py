@@ -9,7 +9,6 @@ from functools import partial
 from msgspec.structs import replace
 
 from gossipcache.client.commands.batches import export_small_files, run_until_failure
-from gossipcache.client.commands.export.command import export
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import (
     Conflict,
@@ -27,6 +26,7 @@ from gossipcache.model.write_order import (
     plan_stages,
 )
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ExportRequest, ResolveRequest
+lazy from gossipcache.client.commands.export.command import export
 
 EntryRequests = Mapping[ClusterEntry, ExportRequest]
 
@@ -78,10 +78,10 @@ class EntryExporter:
             for entry, request in remaining.items()
             if is_small(entry) and not (request.dry_run or has_completion_name(entry.name))
         ]
-        if len(small) > 1:
+        if small:
             # A batch takes neither of these. The caller has found the files of a `local` export.
             batch = [replace(remaining[entry], link=False, local=False) for entry in small]
-            take = partial(self._take_outcome, small, remaining)
+            take = partial(self._take_outcome, small)
             export_small_files(self.client, batch, take, self.token)
         # That includes the failures of a batch, for each of which the driver has the right error.
         alone = [item for item in remaining.items() if item[0] not in self.results]
@@ -90,7 +90,6 @@ class EntryExporter:
     def _take_outcome(
         self,
         entries: Sequence[ClusterEntry],
-        requests: dict[ClusterEntry, ExportRequest],
         index: int,
         outcome: ExportResult | GossipcacheError,
     ) -> None:
@@ -99,8 +98,8 @@ class EntryExporter:
             return
         if outcome.digest == entry.digest:
             self._add_result(entry, outcome)
-        elif outcome.added:  # The file is ours, and the listed version must take its place.
-            requests[entry] = replace(requests[entry], overwrite=True)
+        elif outcome.added:  # It must not stay if the listed version is gone.
+            os.unlink(outcome.path)
 
     def _export_alone(self, entry: ClusterEntry, request: ExportRequest) -> None:
         # As in a directory, only large files are linked.

@@ -13,11 +13,11 @@ from gossipcache.client.commands.folder_listing import (
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.client.transport.deadline import Deadline
 from gossipcache.errors import EntryNotFound, FolderUnavailable
-from gossipcache.model.folder_results import FolderStatResult
 from gossipcache.model.hints import format_command
 from gossipcache.model.results import ClusterEntry, HolderProbe
 from gossipcache.model.units import format_count, format_truncated_list
 from gossipcache.requests import StatRequest, TaskQuery
+lazy from gossipcache.model.folder_results import FolderStatResult
 
 RELIST_INTERVAL_S = 0.5
 
