@@ -328,7 +328,8 @@ class WebDavFrontend(Frontend):
         await self._lister.check_listable(directory)
         members: dict[str, PathInfo] = {}
         delimiter = "/" if depth == "1" else ""
-        async for entry in self._lister.iter_entries(directory, delimiter=delimiter):
+        entries = self._lister.iter_entries(directory, delimiter=delimiter, has_directories=True)
+        async for entry in entries:
             for parent in reversed(list_parent_names(entry.path)):
                 if len(parent) >= len(directory):
                     members.setdefault(f"{parent}/", PathInfo(f"{parent}/", entry.created_at))

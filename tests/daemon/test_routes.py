@@ -22,6 +22,7 @@ USER_ROUTES = {
     "GET /v1/limits",
     "GET /v1/machines",
     "GET /v1/members",
+    "GET /v1/listing",
     "GET /v1/mirrored",
     "GET /v1/overview",
     "GET /v1/reach",

@@ -31,7 +31,9 @@ class StubObjects(ObjectStore):
 
     def _describe(self, name: str) -> Any:
         kind = "file" if self._names[name] is None else "tree"
-        return Mock(manifest=Mock(cid=name, kind=kind, digest=f"tree:{name}", created_at=0))
+        return Mock(
+            manifest=Mock(cid=name, kind=kind, digest=f"tree:{name}", created_at=0, generation=0)
+        )
 
     async def list_available(
         self, prefix: str, after: tuple[str, str] | None = None
@@ -45,7 +47,7 @@ class StubObjects(ObjectStore):
             entries.append(ClusterEntry(name, "", "00", 7, 1, (holder,), 0, holder, **about))
         return ClusterTasks(tuple(entries), self._silent, (left[1], "") if left[2:] else None)
 
-    async def find_many(self, cids: Iterable[str]) -> list[Any]:
+    async def find_many(self, cids: Iterable[str], tag: str) -> list[Any]:
         return [self._describe(cid) for cid in cids if cid in self._names]
 
     @asynccontextmanager

@@ -200,6 +200,24 @@ def test_listing_is_complete(subtests: pytest.Subtests, tmp_path: Path) -> None:
         check_rows(subtests, check_complete, GatewayClient(reader))
 
 
+def test_listing_has_files_behind_symlinks(subtests: pytest.Subtests, tmp_path: Path) -> None:
+    def check(row: Row, gateway: GatewayClient) -> None:
+        linked = (
+            {"team/model/latest/1", "team/model/latest/2"}
+            if "team/model/config" in row.expected
+            else set()
+        )
+        assert sorted(row.list_paths(gateway)) == sorted(row.expected | linked)
+
+    (tmp_path / "empty").mkdir()
+    for link, target in {"latest": "shards", "loop": ".", "dangling": "nothing"}.items():
+        (tmp_path / link).symlink_to(target)
+    with cluster(1, SETTINGS) as (node,):
+        gateway = GatewayClient(node)
+        publish(gateway, tmp_path)
+        check_rows(subtests, check, gateway)
+
+
 MISTYPED_REQUESTS = {
     "HTTP": ("GET", "/cache/taem/", ""),
     "HTTP inside a directory": ("GET", "/cache/team/model/shrads/", ""),

@@ -23,7 +23,6 @@ from fsspec.compression import compr
 from fsspec.core import get_compression
 from fsspec.implementations.local import make_path_posix
 from fsspec.utils import stringify_path
-from msgspec.structs import replace
 
 from gossipcache.client.commands.batches import import_files
 from gossipcache.client.commands.export.command import build_export_request
@@ -144,56 +143,6 @@ class CacheFileSystem(StrictFileSystem):
     def _parent(cls, path: str) -> str:
         name, tag = split_tag(cls._strip_protocol(path))
         return ParentPath(join_tag(name.rpartition("/")[0], tag))
-
-    def ls(self, path: str, detail: bool = True, **options: Any) -> list[Any]:
-        """List the children of `path`, which is a directory entry or a prefix of names.
-
-        A name that is both a file and a folder is listed twice. So if `path` is a file, the result
-        has that file, and the children of the folder if there is one.
-
-        Raises:
-            OSError: EINVAL if no path can name a child.
-        """
-        refuse_tag(options)
-        path = self._strip_protocol(path)
-        base, tag = split_tag(path)
-        parent = f"{path}/" if path else ""
-        entries: dict[tuple[str, str], FileInfo] = {}
-        is_directory = not base
-
-        def add(child: str, info: FileInfo) -> None:
-            if "?tag=" in child or (child.startswith("/") and not base):
-                raise _make_unlistable_error(path, f"{base}/{child}" if base else child)
-            entries[child, info["type"]] = info
-
-        with suppress(FileNotFoundError):
-            task = self._stat(base, tag)
-            if task.kind != "tree":
-                add("", build_info(path, task))
-            else:
-                is_directory = True
-                self._footers.note_listing(task)
-                with translate_errors(path):
-                    files = self._cache.files(base, tag)
-                for file in files:
-                    child, slash, _ = file.path.partition("/")
-                    kind = "tree" if slash else "file"
-                    member = replace(task, path=child, size=file.size, kind=kind)
-                    add(child, build_info(parent + child, member))
-        for name, listed in self._list_tasks_under(base, tag).items():
-            is_directory = True
-            end = name.find("/", len(name) - len(name.lstrip("/")))
-            if end >= 0:
-                if (name[:end], "directory") not in entries:
-                    add(name[:end], build_prefix_info(parent + name[:end]))
-            elif name.strip("/"):
-                add(name, build_info(parent + name, listed))
-            elif listed.size:  # Clients of S3 mark a folder with an empty `NAME/`.
-                raise _make_unlistable_error(path, listed.name)
-        if not entries and not is_directory:
-            raise FileNotFoundError(path)
-        infos = [entries[key] for key in sorted(entries)]
-        return infos if detail else [info["name"] for info in infos]
 
     def info(self, path: str, **options: Any) -> FileInfo:
         """Return the size, type, digest, ETag and mtime of `path`, or raise `FileNotFoundError`."""
@@ -788,11 +737,6 @@ def _report_size(callback: Callback, path: Any) -> None:
     if isinstance(path, str | os.PathLike) and os.path.isfile(path):
         callback.set_size(size := os.path.getsize(path))
         callback.relative_update(size)
-
-
-def _make_unlistable_error(path: str, name: str) -> OSError:
-    message = f"cannot list {name!r}: no path can name it\nhint: rename it with Cache.move"
-    return OSError(errno.EINVAL, message, path)
 
 
 def _to_open_mode(mode: str) -> str:

@@ -6,7 +6,13 @@ from typing import Any
 from fsspec.spec import AbstractFileSystem
 
 from gossipcache.client.fsspec.listing import FileInfo, StrictFileSystem
-from gossipcache.client.fsspec.paths import TAG_PATTERN, join_tag, move_slash_behind_tag, split_tag
+from gossipcache.client.fsspec.paths import (
+    TAG_PATTERN,
+    join_tag,
+    move_slash_behind_tag,
+    spell_match,
+    split_tag,
+)
 
 
 def match_pattern(files: StrictFileSystem, path: str, maxdepth: int | None, **options: Any) -> Any:
@@ -18,8 +24,7 @@ def match_pattern(files: StrictFileSystem, path: str, maxdepth: int | None, **op
     found = {}
     for match in view.glob(pattern, maxdepth, detail=True, **options).values():
         for info in match.get("spellings", [match]):
-            # The tag comes last, or pyarrow would take `DIRECTORY?tag=v1` for a partition.
-            name = join_tag(info["name"], tag)
+            name = (spell_match if info["type"] == "file" else join_tag)(info["name"], tag)
             found[name] = info | {"name": name}
     return found if is_detailed else list(found)
 

@@ -1,10 +1,11 @@
-"""The parts of fsspec's base class that would leave files out, or take an error for absence.
+"""Present the node's listing as fsspec's, which must not take an error for absence.
 
 Names are more liberal than paths. `out` can be a file and a folder at once, and `out//b` is the
 child `/b` of `out`.
 """
 
 import errno
+import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -13,12 +14,19 @@ from typing import Any
 
 from fsspec.spec import AbstractFileSystem
 from fsspec.utils import tokenize
+from msgspec.structs import replace
 
-from gossipcache.model.results import ClusterEntry, StatResult
+from gossipcache.client.fsspec.errors import translate_errors
+from gossipcache.client.fsspec.mixed_reads import ParquetFooters, note_version
+from gossipcache.client.fsspec.paths import TAG_MARK_PATTERN, refuse_tag, split_tag
+from gossipcache.client.transport.api import ControlClient
+from gossipcache.model.results import ClusterEntry, ListedPath, PathPage, StatResult
+from gossipcache.requests import MAX_LISTING_DEPTH, ListPathsRequest
 from gossipcache.system.paths import make_os_error
 
 FileInfo = dict[str, Any]
 """What fsspec's `info` returns: at least a `name`, a `size` and a `type`."""
+_COMPONENT_PATTERN = re.compile("/*[^/]+")
 
 
 def build_info(path: str, task: StatResult | ClusterEntry) -> FileInfo:
@@ -37,6 +45,96 @@ def build_prefix_info(path: str) -> FileInfo:
 
 class StrictFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no types
     """A file system for which only `FileNotFoundError` means that a path is absent."""
+
+    _footers: ParquetFooters
+
+    def _connect(self) -> ControlClient:
+        raise NotImplementedError
+
+    def _stat(self, name: str, tag: str) -> StatResult:
+        raise NotImplementedError
+
+    def ls(self, path: str, detail: bool = True, **options: Any) -> list[Any]:
+        """List the children of `path`, which is a directory entry or a prefix of names.
+
+        A name that is both a file and a folder is listed twice. So if `path` is a file, the result
+        has that file, and the children of the folder if there is one.
+
+        Raises:
+            OSError: EINVAL if no path can name a child, or ELOOP if `path` has a loop of symlinks.
+        """
+        refuse_tag(options)
+        infos = self._list_infos(self._strip_protocol(path), depth=1)
+        return infos if detail else [info["name"] for info in infos]
+
+    def _list_infos(self, path: str, depth: int) -> list[FileInfo]:
+        """Describe what is below `path`, down to `depth` unless that is 0, sorted by name."""
+        base, tag = split_tag(path)
+        parent, prefix = path and f"{path}/", base and f"{base}/"
+        own = self._find_own_entry(base, tag)
+        infos: dict[tuple[str, str], FileInfo] = {}
+        if own is not None and own.kind != "tree":
+            infos["", "file"] = build_info(path, own)
+        items = list(self._iter_paths(prefix, tag, depth))
+        if base and not (items or infos):
+            raise make_os_error(errno.ENOENT if own is None else errno.ELOOP, path)
+        for item in items:
+            _check_nameable(item, path)
+            child = item.path[len(prefix) :]
+            for match in _COMPONENT_PATTERN.finditer(child):
+                name = child[: match.end()]
+                kind = "file" if name == child else "directory"
+                if (name, kind) not in infos:
+                    is_own = child in (name, f"{name}/")
+                    infos[name, kind] = _describe_path(parent + name, kind, item, is_own=is_own)
+        return [infos[key] for key in sorted(infos)]
+
+    def _find_own_entry(self, name: str, tag: str) -> StatResult | None:
+        with suppress(FileNotFoundError):
+            return self._stat(name, tag)
+        return None
+
+    def _iter_paths(self, prefix: str, tag: str, depth: int) -> Iterator[ListedPath]:
+        for page in self._iter_pages(ListPathsRequest(prefix, tag, depth)):
+            for item in page.paths:
+                yield item
+                rest = item.path[len(prefix) :]
+                # To the node, each of two slashes in a row is a level of its own.
+                if depth and rest.count("/") == depth:
+                    levels_left = depth - len(_COMPONENT_PATTERN.findall(rest))
+                    if levels_left:
+                        yield from self._iter_paths(item.path, tag, levels_left)
+
+    def _iter_pages(self, request: ListPathsRequest) -> Iterator[PathPage]:
+        while True:
+            with translate_errors(request.prefix):
+                page = self._connect().send(request)
+            for directory in page.directories:
+                note_version(directory.name, directory.tag, directory.version)
+                self._footers.note_listing(directory)
+            yield page
+            if page.next is None:
+                return
+            request = replace(request, after=page.next[0], directory_digest=page.next[1])
+
+    def du(
+        self,
+        path: str,
+        total: bool = True,
+        maxdepth: int | None = None,
+        withdirs: bool = False,
+        **options: Any,
+    ) -> Any:
+        """Return the size of the files below `path`, or without `total` that of each."""
+        refuse_tag(options)
+        if not total or maxdepth is not None:
+            infos = self.find(path, maxdepth, withdirs, detail=True, **options)
+            sizes = {name: info["size"] for name, info in infos.items()}
+            return sum(sizes.values()) if total else sizes
+        name, tag = split_tag(self._strip_protocol(path))
+        own = self._find_own_entry(name, tag)
+        pages = self._iter_pages(ListPathsRequest(name and f"{name}/", tag, sums=True))
+        return sum(page.size for page in pages) + (own.size if own and own.kind != "tree" else 0)
 
     def exists(self, path: str, **options: Any) -> bool:
         """Return whether `path` exists, or raise if we cannot find out."""
@@ -66,7 +164,7 @@ class StrictFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has 
 
     def is_pattern(self, path: str) -> bool:
         """Return whether `path` has wildcards other than `?tag=`, and is not an existing name."""
-        return has_magic(path.replace("?tag=", "")) and not self.exists(path)
+        return has_magic(re.sub(TAG_MARK_PATTERN, "", path)) and not self.exists(path)
 
     def _find_type(self, path: str, **options: Any) -> str | None:
         with suppress(FileNotFoundError):
@@ -126,15 +224,39 @@ class StrictFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has 
 
         As in s3fs, `prefix` selects those whose path below `path` starts with it.
         """
+        refuse_tag(options)
+        if maxdepth is not None and maxdepth < 1:
+            raise ValueError(f"invalid maxdepth: {maxdepth}")
         path = self._strip_protocol(path)
         found: dict[str, FileInfo] = {}
         if withdirs and path:
             with suppress(FileNotFoundError):
                 found[path] = self.info(path)
-        for _, directories, files in self.walk(path, maxdepth, detail=True, **options):
-            infos = [*directories.values(), *files.values()] if withdirs else files.values()
-            found |= {info["name"]: info for info in infos}
+        ignored = () if options.get("on_error") == "raise" else (FileNotFoundError,)
+        with suppress(*ignored):
+            infos = self._list_infos(path, min(maxdepth or 0, MAX_LISTING_DEPTH))
+            found |= {info["name"]: info for info in infos if withdirs or info["type"] == "file"}
         if prefix:
             start = f"{path}/{prefix}" if path else prefix
             found = {name: info for name, info in found.items() if name.startswith(start)}
         return dict(sorted(found.items())) if detail else sorted(found)
+
+
+def _describe_path(name: str, kind: str, item: ListedPath, *, is_own: bool) -> FileInfo:
+    """Return the info of `item`, or without `is_own` that of a directory above it."""
+    info = {"name": name, "size": item.size if kind == "file" else 0, "type": kind}
+    is_entry = item.kind == "tree" or (kind == "file" and not item.directory_digest)
+    if is_own and is_entry:
+        return info | {"ETag": item.digest, "mtime": item.created_at, "digest": item.digest}
+    if item.directory_digest and item.kind != "tree":
+        return info | {"ETag": item.directory_digest, "mtime": item.created_at}
+    return info
+
+
+def _check_nameable(item: ListedPath, path: str) -> None:
+    """Raise `OSError` if no path leads to `item`, which is in the listing of `path`."""
+    has_tag = re.search(TAG_MARK_PATTERN, item.path)
+    is_absolute = item.path.startswith("/") and item.path.strip("/")
+    if has_tag or is_absolute or (item.path.endswith("/") and item.size):
+        message = f"cannot list {item.path!r}: no path can name it\nhint: rename it with Cache.move"
+        raise OSError(errno.EINVAL, message, path)

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from cachetools import LRUCache
 
 from gossipcache.client.library.file import READ_BUFFER_BYTES, EntryFile, make_replaced_error
-from gossipcache.model.results import ContentResult, StatResult
+from gossipcache.model.results import ContentResult, ListedDirectory, StatResult
 
 MAX_REMEMBERED_FOOTERS = 4096
 MAX_REMEMBERED_LISTINGS = 64
@@ -80,7 +80,7 @@ class ParquetFooters:
         """By path and by the thread that opened the file. None stands for the latest thread."""
         self._listings = LRUCache[tuple[str, str], _Listing](MAX_REMEMBERED_LISTINGS)
 
-    def note_listing(self, directory: StatResult) -> None:
+    def note_listing(self, directory: ListedDirectory) -> None:
         with self._lock:
             self._listings[directory.name, directory.tag] = _Listing(directory.version)
 

@@ -1,5 +1,6 @@
 """The paths of the fsspec file system, which carry a tag as in `NAME?tag=TAG/MEMBER`."""
 
+import posixpath
 import re
 from collections.abc import Mapping
 from typing import Any
@@ -8,7 +9,8 @@ from urllib.parse import quote, unquote
 from gossipcache.errors import WrongType
 from gossipcache.model.ids import check_not_folder_name, normalize_cid
 
-TAG_PATTERN = r"\?tag=[^/]*"
+TAG_MARK_PATTERN = r"\?tag(?:=|%3D)"
+TAG_PATTERN = rf"{TAG_MARK_PATTERN}[^/]*"
 TAG_HINT = "put a tag into the path, as in gossipcache://NAME?tag=v1"
 
 
@@ -44,9 +46,21 @@ def join_tag(name: str, tag: str) -> str:
     return f"{name}?tag={quote(tag, safe='')}" if tag else name
 
 
+def spell_match(name: str, tag: str) -> str:
+    """Return the path of a file that a pattern has matched, for a library to take apart.
+
+    `datasets` and others find a file's format at the end of its path, and pyarrow takes a directory
+    with an equals sign for a partition. So that sign is escaped if the tag cannot come last.
+    """
+    if not tag or not posixpath.splitext(name)[1]:
+        return join_tag(name, tag)
+    first, rest = name.split("/", 1) if "/" in name else ("", name)
+    return f"{first}?tag%3D{quote(tag, safe='')}/{rest}"
+
+
 def split_tag(path: str) -> tuple[str, str]:
     """Split `NAME?tag=TAG/MEMBER` into `NAME/MEMBER` and the tag."""
-    name, _, rest = path.partition("?tag=")
+    name, rest, *_ = *re.split(TAG_MARK_PATTERN, path, maxsplit=1), ""
     name = normalize_cid(name.rstrip("/"))  # Callers compare it with the names that the node lists.
     tag, _, member = rest.partition("/")
     return "/".join(filter(None, (name, member))), unquote(tag)

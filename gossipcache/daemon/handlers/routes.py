@@ -68,6 +68,9 @@ _ROUTES: tuple[tuple[type[Request[Any]], Callable[[ApiCall, Any], object]], ...]
     requests.RecoverRequest.handled_by(administration.recover),
     # Collections of tasks
     requests.ListRequest.handled_by(tasks.list_tasks),
+    requests.ListPathsRequest.handled_by(
+        lambda call, request: call.node.services.lister.list_page(request)
+    ),
     requests.MirroredRequest.handled_by(
         lambda call, request: call.node.services.mirrored.list_upstreams(request.prefix)
     ),

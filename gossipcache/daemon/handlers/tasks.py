@@ -146,7 +146,8 @@ async def list_files(
     async with call.node.open_reader(
         request.task, prefetch=False, may_evict=False, timeout_s=request.timeout_s
     ) as reader:
-        return await reader.list_files()
+        paths = await reader.list_readable_files() if reader.kind == "tree" else ()
+    return tuple(file for file in paths if not file.path.endswith("/"))
 
 
 async def locate_file(call: ApiCall, request: requests.LocationRequest) -> results.StoredLocation:

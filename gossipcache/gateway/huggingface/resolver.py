@@ -131,7 +131,8 @@ class RevisionResolver:
             async with self._context.node.open_reader(
                 select_blob(signed), prefetch=False
             ) as reader:
-                files = await reader.list_readable_files()
+                paths = await reader.list_readable_files()
+            files = [file for file in paths if not file.path.endswith("/")]
             commit = await self.offload(
                 partial(build_directory_commit, signed.manifest, files),
                 is_large=len(files) > OFFLOAD_THRESHOLD_FILES,

@@ -15,12 +15,13 @@ from msgspec.structs import replace
 
 from gossipcache.errors import EntryNotFound, GossipcacheError
 from gossipcache.gateway.objects import ObjectStore
-from gossipcache.gateway.paths import MAX_CODE_POINT, PathInfo
+from gossipcache.gateway.paths import PathInfo
 from gossipcache.gateway.s3.checksums import CHECKSUM_ALGORITHMS, get_checksum_header
 from gossipcache.gateway.s3.metadata import MAX_PARTS, select_stored_headers
 from gossipcache.gateway.s3.operations import S3Error, validate_part_entry
 from gossipcache.httpd.exchange import parse_uint
 from gossipcache.model.ids import PART_PREFIX, UPLOAD_PREFIX
+from gossipcache.node.commands.lister import MAX_CODE_POINT
 from gossipcache.protocol.manifest import Manifest, SignedManifest
 from gossipcache.requests import ImportRequest, Metadata, TaskQuery
 from gossipcache.system.concurrency import for_each_concurrent, map_concurrent

@@ -13,36 +13,35 @@ MAX_LINKED_ENTRIES = 250_000
 """How many entries symlinks may add to a listing, beyond doubling it. Nested ones multiply."""
 
 
-def list_files(archive: VirtualTar) -> tuple[DirectoryFile, ...]:
-    """Return the files and the symlinks to files, in the order of the directory's listing."""
-    files: list[DirectoryFile] = []
-    for entry in archive.entries:
-        path = decode_path(entry.path)
-        found = archive.find_file(path) if isinstance(entry, SymlinkEntry) else None
-        file = entry if found is None else found[0]
-        if isinstance(file, FileEntry):
-            files.append(DirectoryFile(path, file.size, f"blake3:{file.digest.hex()}"))
-    return tuple(files)
+def list_readable_files(top: VirtualTar, manifest: Manifest) -> list[DirectoryFile]:
+    """Return the files of a directory under every path that has no loop, like `find -L`.
 
-
-def list_readable_files(root: VirtualTar, manifest: Manifest) -> list[DirectoryFile]:
-    """Return the files of a whole directory under every path that has no loop, like `find -L`.
-
+    A subdirectory that may have no file is among them, with a slash at its end and no digest.
     They are sorted by path. Raises `Conflict` if the symlinks add too many paths.
     """
+    root, prefix = top.get_root()
     files: list[DirectoryFile] = []
+    directories: dict[str, None] = {}
     remaining = MAX_LINKED_ENTRIES + 2 * len(root.entries)
     # A directory, its real path, the path that leads to it, and the symlinks on the way.
-    pending: list[tuple[VirtualTar, str, str, tuple[str, ...]]] = [(root, "", "", ())]
+    pending: list[tuple[VirtualTar, str, str, tuple[str, ...]]] = [(top, prefix, "", ())]
     while pending:
         archive, real, shown, followed = pending.pop()
-        files += (
-            DirectoryFile(shown + file.path, file.size, file.digest) for file in list_files(archive)
-        )
+        if not archive.entries:
+            directories[shown] = None
         for entry in archive.entries:
-            if not isinstance(entry, SymlinkEntry) or len(followed) == MAX_SYMLINK_HOPS:
-                continue
             path = decode_path(entry.path)
+            found = archive.find_file(path) if isinstance(entry, SymlinkEntry) else None
+            file = entry if found is None else found[0]
+            if isinstance(file, FileEntry):
+                files.append(DirectoryFile(shown + path, file.size, f"blake3:{file.digest.hex()}"))
+                continue
+            if not isinstance(entry, SymlinkEntry):
+                directories[f"{shown}{path}/"] = None
+                continue
+            directories[shown + path[: path.rfind("/") + 1]] = None  # The link may lead nowhere.
+            if len(followed) == MAX_SYMLINK_HOPS:
+                continue
             links = (*followed, real + path)
             target = decode_path(b"/".join(root.follow_symlinks(real + path))) + "/"
             if any(link.startswith(target) for link in links):
@@ -57,4 +56,5 @@ def list_readable_files(root: VirtualTar, manifest: Manifest) -> list[DirectoryF
                     "export the directory instead",
                 )
             pending.append((linked, target, f"{shown}{path}/", links))
+    files += (DirectoryFile(path, 0) for path in directories if path)
     return sorted(files, key=attrgetter("path"))
