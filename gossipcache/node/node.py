@@ -293,16 +293,6 @@ class Node:
         result = replace(handle.result, warnings=(*warnings, *handle.result.warnings))
         return export.ExportHandle(handle.file, result, handle.verify)
 
-    async def export_inline(
-        self, requests: Sequence[FetchRequest]
-    ) -> dict[int, export.InlineExport]:
-        """Return the content of those tasks that are small enough to send inline, by index."""
-        started_at = trio.current_time()
-        found = await self.services.exporter.export_inline(requests)
-        for _ in found:
-            record_command_metrics(self.metrics, "export", started_at)
-        return found
-
     async def push(
         self, request: PushRequest | BatchPushRequest, *, progress: ProgressCallback | None = None
     ) -> PushResult:

@@ -1,5 +1,6 @@
 """Tests for the outcomes and the costs of a batch, in `read_many` and in `export_files`."""
 
+import os
 from collections.abc import Sequence
 from pathlib import Path
 from random import Random
@@ -19,7 +20,7 @@ from gossipcache.errors import (
 )
 from gossipcache.node.commands.read_batch import MAX_GROUP_BYTES, BatchReader, Chunk
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES
-from tests.client.test_read_many import FILES, write_files
+from tests.client.test_read_many import FILES, log_requests, write_files
 from tests.embedded import EmbeddedDaemon
 
 pytestmark = pytest.mark.slow
@@ -27,6 +28,27 @@ pytestmark = pytest.mark.slow
 
 def make_files(count: int, size_bytes: int) -> dict[str, bytes]:
     return {f"{number:03}": Random(number).randbytes(size_bytes) for number in range(count)}
+
+
+def test_export_files_takes_one_request_for_files_of_a_directory_when_cold_and_warm(
+    daemon: EmbeddedDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files, reader = make_files(100, 1000), daemon.add_peer().cache
+    source = write_files(tmp_path / "set", files)
+    (source / "000").chmod(0o700)
+    os.utime(source / "001", ns=(10**18, 10**18))
+    daemon.cache.import_file(source, times=True)
+    paths = log_requests(monkeypatch)
+
+    for output, network_bytes in [(tmp_path / "cold", 1000), (tmp_path / "warm", 0)]:
+        output.mkdir()
+        results = reader.export_files((f"set/{path}", output / path) for path in files)
+
+        assert {path.name: path.read_bytes() for path in output.iterdir()} == files
+        assert {(item.size, item.network_bytes) for item in results} == {(1000, network_bytes)}
+        assert (output / "000").stat().st_mode & 0o777 == 0o700
+        assert (output / "001").stat().st_mtime_ns == 10**18
+    assert paths == ["contents"] * 2
 
 
 def test_export_files_gives_each_name_its_outcome_when_batch_cannot_have_it(

@@ -3,8 +3,8 @@
 import os
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
 from itertools import takewhile
@@ -148,19 +148,22 @@ def export_small_files(
         and not request.path_filter.has_patterns
     )
 
+    def fetch(batch: list[int]) -> Generator[tuple[int, tuple[bytes, FetchResult]]]:
+        entries = [(requests[index].fetch_request, None) for index in batch]
+        with suppress(GossipcacheError):  # The entries are then retried individually.
+            for position, result, data in client.run_batch(BatchFetchRequest(), entries):
+                if not isinstance(result, GossipcacheError):
+                    yield batch[position], (data, result)
+
     def run(batch: list[int]) -> None:
         started = time.monotonic()
-        entries = [(requests[index].fetch_request, None) for index in batch]
-        fetched = {}
-        with suppress(GossipcacheError):
-            for position, fetch_result, data in client.run_batch(BatchFetchRequest(), entries):
-                if not isinstance(fetch_result, GossipcacheError):
-                    fetched[batch[position]] = data, fetch_result
-        outcomes = write_small_outputs(OsDisk(), requests, fetched, f"{token}-{batch[0]:x}")
-        for index, outcome in outcomes.items():
-            if isinstance(outcome, ExportResult):
-                outcome = replace(outcome, seconds=time.monotonic() - started)
-            on_outcome(index, outcome)
+        with closing(fetch(batch)) as files:
+            for group in map(dict, pack_batches(files, lambda item: len(item[1][0]))):
+                outcomes = write_small_outputs(OsDisk(), requests, group, f"{token}-{min(group):x}")
+                for index, outcome in outcomes.items():
+                    if isinstance(outcome, ExportResult):
+                        outcome = replace(outcome, seconds=time.monotonic() - started)
+                    on_outcome(index, outcome)
 
     run_concurrently(client, run, pack_batches(indexes, lambda _: 0))
 

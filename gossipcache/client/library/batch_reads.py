@@ -11,8 +11,5 @@ def read_files(
     client: ControlClient, request: BatchReadRequest, files: Sequence[str | FileRanges]
 ) -> list[list[bytes] | GossipcacheError]:
     """Return the ranges or the error of each file, in order. See `ControlClient.read_batch`."""
-    outcomes = {
-        index: outcome if isinstance(outcome, GossipcacheError) else outcome.ranges
-        for index, outcome in client.read_batch(request, files)
-    }
+    outcomes = dict(client.read_batch(request, files))
     return [outcomes[index] for index in range(len(files))]

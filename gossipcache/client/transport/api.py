@@ -11,7 +11,7 @@ from contextlib import closing, contextmanager
 from copy import copy
 from threading import Event
 from types import MappingProxyType
-from typing import Any, NamedTuple
+from typing import Any
 from urllib.parse import quote, urlencode
 
 import msgspec
@@ -93,13 +93,6 @@ CONNECT_TIMEOUT_S = 10.0
 """For how long we try again while the backlog of the node's socket is full."""
 MAX_BATCH_BODY_BYTES = 32 * 2**20
 _SEND_ACTION = "send a request to the node"
-
-
-class BatchFile(NamedTuple):
-    """The content of each range of a file, and with `for_export` its description."""
-
-    ranges: list[bytes]
-    result: FetchResult | None
 
 
 class ControlClient:
@@ -335,7 +328,7 @@ class ControlClient:
 
     def read_batch(
         self, request: BatchReadRequest, files: Sequence[str | FileRanges]
-    ) -> Generator[tuple[int, BatchFile | GossipcacheError]]:
+    ) -> Generator[tuple[int, list[bytes] | GossipcacheError]]:
         """Yield the index and the outcome of each file once, in the order of arrival.
 
         A name stands for one range with all of the content.
@@ -359,7 +352,7 @@ class ControlClient:
 
     def _read_files(
         self, request: BatchReadRequest, files: Sequence[str | FileRanges]
-    ) -> Generator[tuple[int, BatchFile | GossipcacheError]]:
+    ) -> Generator[tuple[int, list[bytes] | GossipcacheError]]:
         request = msgspec.structs.replace(request, consistent=self._consistent)
         body, parts = msgspec.json.encode(files), dict[int, dict[int, list[bytes]]]()
         if len(body) > MAX_BATCH_BODY_BYTES:
@@ -378,9 +371,7 @@ class ControlClient:
                 chunks = parts.setdefault(line.entry, {}).setdefault(line.range, [])
                 chunks += response.iter_bytes(line.bytes or 0)
                 if not line.more:
-                    ranges = list(map(b"".join, parts.pop(line.entry).values()))
-                    result = decode_result(FetchRequest, line.result) if line.result else None
-                    yield line.entry, BatchFile(ranges, result)
+                    yield line.entry, list(map(b"".join, parts.pop(line.entry).values()))
             for warning in line.get_result()["warnings"]:
                 warning_handler.get()(warning)
             response.finish()

@@ -1,11 +1,13 @@
 """The handlers that provide the content for a client's output."""
 
 import os
-from collections.abc import Awaitable, Callable, Iterator
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import PurePath
 
+import trio
 from msgspec.structs import replace
 
 from gossipcache import requests
@@ -16,12 +18,14 @@ from gossipcache.daemon.handlers.request_body import (
     open_required_file,
     read_batch_requests,
 )
+from gossipcache.errors import GossipcacheError
 from gossipcache.httpd.ndjson import NDJSON_HEADER, encode_line
 from gossipcache.model.results import ProgressCallback
 from gossipcache.node.commands.export import ExportHandle
+from gossipcache.node.commands.read_batch import Chunk
 from gossipcache.node.progress import ProgressTracker, run_with_progress
 from gossipcache.system.disk import OsFile, create_memory_file
-from gossipcache.system.filesystem import DiskFile
+from gossipcache.system.filesystem import Buffer, DiskFile
 from gossipcache.system.segmented_file import SegmentedFile
 
 
@@ -64,15 +68,35 @@ async def fetch_task(call: ApiCall, request: requests.FetchRequest) -> None:
 
 
 async def fetch_batch(call: ApiCall, _request: requests.BatchFetchRequest) -> None:
-    """Respond with the content of each requested task that is small enough to send inline."""
-    exchange = call.exchange
+    """Respond with the small files of a batch read, each in one frame with its description."""
+    exchange, write_lock = call.exchange, trio.Lock()
     fetches = await read_batch_requests(exchange, requests.FetchRequest)
-    exports = await call.node.export_inline(fetches)
+    plain = [n for n, item in enumerate(fetches) if not (item.local or item.link or item.timeout_s)]
+    contents = defaultdict[int, list[Buffer]](list)
+    sent_count = 0
+
+    async def deliver(chunks: Sequence[Chunk]) -> None:
+        nonlocal sent_count
+        parts: list[Buffer] = []
+        for chunk in chunks:
+            index = plain[chunk.position]
+            if isinstance(chunk.content, GossipcacheError):  # A `FetchRequest` can do better.
+                contents.pop(index, None)
+                continue
+            contents[index].append(chunk.content)
+            if chunk.result is not None:
+                line = {"entry": index, "bytes": chunk.result.size, "result": chunk.result}
+                parts += encode_line(line), *contents.pop(index)
+                sent_count += 1
+        async with write_lock:
+            await exchange.write(b"".join(parts))
+
     await exchange.start_response(200, [NDJSON_HEADER], is_ndjson=True)
-    for index, (data, result) in exports.items():
-        line = encode_line({"entry": index, "bytes": len(data), "result": result})
-        await exchange.write(line + data)
-    await finish_with_result(exchange, {"entries": len(exports)})
+    # The export that gets what fails here waits for the holders, so we need not.
+    await call.node.services.batch_reader.read_many(
+        [fetches[index].task for index in plain], {}, deliver, fails_fast=True, for_export=True
+    )
+    await finish_with_result(exchange, {"entries": sent_count})
 
 
 async def write_outline(call: ApiCall, request: requests.OutlineRequest) -> None:

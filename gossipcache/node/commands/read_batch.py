@@ -120,9 +120,10 @@ class BatchReader:
         for_export: bool = False,
         timeout_s: float | None = None,
     ) -> None:
-        """Deliver the content or the error of each query. See `BatchReadRequest`.
+        """Deliver the content or the error of each query. See `ContentRequest.fails_fast`.
 
         `ranges` has the wanted parts of those files that are not wanted whole, by position.
+        With `for_export`, each file gets a `FetchResult`, and only small ones are delivered.
         """
         batch_type = _ExportBatch if for_export else _Batch
         batch = batch_type(self, queries, ranges, deliver, fails_fast, timeout_s or math.inf)
@@ -465,7 +466,8 @@ class _ExportBatch(_Batch):
         if found is None or found[1].size > MAX_BATCHED_FILE_BYTES:
             return None
         entry, file = found
-        is_stored = reader.blob.source.has_range(file)
+        # The first files may just have arrived with the listing.
+        is_stored = reader.blob.source.has_range(file) and not reader.tracker.sources
         self._describers[position] = partial(self._describe, reader, entry, is_stored=is_stored)
         return file
 
