@@ -6,7 +6,6 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, nullcontext, suppress
 from contextvars import copy_context
-from functools import partial
 from itertools import takewhile
 
 from msgspec.structs import replace
@@ -77,8 +76,12 @@ def import_files(
                 message = f"cannot import {names[index]!r}: another file of its folder has failed"
                 outcomes[index] = PartialFailure(message, error.hint)
         due = [index for index in stage if index not in outcomes]
-        with nullcontext() if has_all_options else use_basic_hints():
-            done = _import_together(client, [requests[index] for index in due], may_open=may_open)
+        done = _import_together(
+            client,
+            [requests[index] for index in due],
+            may_open=may_open,
+            has_all_options=has_all_options,
+        )
         for index, outcome in zip(due, done, strict=True):
             outcomes[index] = outcome
             if isinstance(outcome, GossipcacheError):
@@ -87,7 +90,11 @@ def import_files(
 
 
 def _import_together(
-    client: ControlClient, requests: Sequence[ImportRequest], *, may_open: bool
+    client: ControlClient,
+    requests: Sequence[ImportRequest],
+    *,
+    may_open: bool,
+    has_all_options: bool,
 ) -> list[ImportResult | GossipcacheError]:
     results: dict[int, ImportResult | GossipcacheError] = {}
     small_imports: dict[int, ImportRequest] = {}
@@ -111,8 +118,12 @@ def _import_together(
             for position, outcome, _ in client.run_batch(BatchImportRequest(), entries):
                 results[batch[position][0]] = outcome
 
+    def run_alone(request: ImportRequest) -> ImportResult:
+        with nullcontext() if has_all_options else use_basic_hints():
+            return import_path(client, request, may_open=may_open)
+
     run_concurrently(client, run, pack_batches(read_small_files(), lambda item: len(item[1])))
-    return run_remaining(client, requests, results, partial(import_path, client, may_open=may_open))
+    return run_remaining(client, requests, results, run_alone)
 
 
 def export_files(
