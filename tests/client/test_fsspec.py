@@ -57,7 +57,7 @@ def files(node: LocalNode) -> Iterator[Any]:
     """Yield a file system over an empty cache."""
     files = CacheFileSystem(str(node.home), start=False)
     yield files
-    for task in node.list():
+    for task in reversed(node.list()):  # The name of a marker would delete its folder.
         node.delete(task.name, task.tag)
 
 
