@@ -5,7 +5,7 @@ from pathlib import Path
 
 import trio
 
-from gossipcache import AsyncCache, Cache, open_node
+from gossipcache import AsyncCache, Cache, StatResult, open_node
 from gossipcache.errors import Conflict, EntryNotFound
 
 
@@ -21,6 +21,7 @@ async def main(directory: Path) -> None:
         print("imported", imported.size, "bytes as", imported.digest)
 
         status = await b.stat("model", "v1")
+        assert isinstance(status, StatResult)  # A folder gives a FolderStatResult.
         print("b sees it on", [holder.name for holder in status.holders])
 
         exported = await b.export("model", directory / "copy.bin", "v1")

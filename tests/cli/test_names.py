@@ -189,7 +189,8 @@ def test_delete_prefix_counts_each_selected_folder_once(
     assert plan("job/", 0) == names
     assert plan("job/", 1) == ["1/a", "3/a", "3/sub/b", "4"]
     assert plan("job", 1) == []
-    assert plan("job/step-2/", 1) == ["2/a"]
+    refused = run("--json", "delete", "--prefix", "job/step-2/", "--keep-last", "1", "-n")
+    assert refused.error["code"] == "usage", "the files of one checkpoint are no series"
     assert [task.name for task in node.delete_prefix("job/step-", keep_last=3).deleted] == [
         "job/step-1/a"
     ]

@@ -198,7 +198,9 @@ def test_subdirectory_reads_like_directory(
     assert os.listdir(tmp_path / "some") == ["run"]
     assert [file.path for file in node.files(name)] == ["deep/large", "run", "up"]
     with tarfile.open(fileobj=io.BytesIO(node.read(name))) as archive:
-        assert archive.getnames() == ["deep/large", "run", "up"]
+        # The source is private, so its directories need members of their own to stay closed.
+        assert archive.getnames() == ["deep", "deep/large", "run", "up"]
+        assert archive.getmember("deep").mode == 0o700
         member = archive.extractfile("deep/large")
         assert member is not None
         assert member.read() == LARGE
