@@ -223,8 +223,7 @@ def test_part_of_directory_stays_closed_to_those_who_cannot_reach_it(
     assert list_modes(tmp_path / "inner") == {".": 0o750, "open": 0o644}
     assert get_mode(tmp_path / "reachable") == 0o644
     inherited = {"team/inner": 0o750, "team/inner/open": 0o640, "team/not-group": 0o600}
-    expected = {path: mode for path, mode in CLOSED_MODES.items() if path != "empty"}
-    assert list_modes(tmp_path / "fsspec") == expected | inherited
+    assert list_modes(tmp_path / "fsspec") == CLOSED_MODES | inherited
     assert get_mode(cache.get("closed/team/inner/open")) == 0o440
 
 
