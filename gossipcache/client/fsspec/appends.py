@@ -3,12 +3,11 @@
 import errno
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Buffer, Callable
 from contextlib import closing
 from tempfile import SpooledTemporaryFile
 
 from msgspec.structs import replace
-lazy from _typeshed import ReadableBuffer
 
 from gossipcache.client.commands.export.fetching import get_scratch_directory
 from gossipcache.client.fsspec.errors import make_member_error
@@ -50,7 +49,7 @@ class Append:
         directory = get_scratch_directory()
         self._data = SpooledTemporaryFile(WRITE_BUFFER_BYTES, dir=directory)  # noqa: SIM115
 
-    def send(self, part: ReadableBuffer) -> None:
+    def send(self, part: Buffer) -> None:
         self._data.write(part)
 
     def finish(self) -> ImportResult:

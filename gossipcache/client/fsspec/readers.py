@@ -5,12 +5,12 @@ written in Python, and fetch blocks of a fixed size from whichever version is cu
 """
 
 import io
+from collections.abc import Buffer
 from functools import partial
 from typing import Any, SupportsIndex
 
 from fsspec.caching import BaseCache, MMapCache
 from fsspec.spec import AbstractBufferedFile, AbstractFileSystem
-lazy from _typeshed import WriteableBuffer
 
 from gossipcache.client.fsspec.errors import translate_errors
 from gossipcache.client.fsspec.listing import FileInfo
@@ -25,7 +25,7 @@ class CacheableFile(EntryFile):
 
     cache: BaseCache | None = None
 
-    def readinto(self, buffer: WriteableBuffer) -> int:
+    def readinto(self, buffer: Buffer) -> int:
         if self.cache is None:
             return super().readinto(buffer)
         view = memoryview(buffer).cast("B")

@@ -4,13 +4,12 @@ import errno
 import gc
 import io
 import sys
-from collections.abc import Iterator
+from collections.abc import Buffer, Iterator
 from contextlib import contextmanager
 from typing import Any
 from weakref import finalize, ref
 
 from fsspec.spec import AbstractFileSystem
-lazy from _typeshed import ReadableBuffer
 
 from gossipcache.client.fsspec.appends import Append, find_appendable
 from gossipcache.client.fsspec.dropped_files import DropWatch, settle_dropped
@@ -49,7 +48,7 @@ class CompressedWriter(io.BufferedIOBase):
     def writable(self) -> bool:
         return True
 
-    def write(self, buffer: ReadableBuffer, /) -> int:
+    def write(self, buffer: Buffer, /) -> int:
         return self._compressor.write(buffer)
 
     def tell(self) -> int:
@@ -143,7 +142,7 @@ class FileWriter(EntryWriter):
         self._had_pending_text = self._may_have_pending_text
         return super().closed
 
-    def write(self, buffer: ReadableBuffer, /) -> int:
+    def write(self, buffer: Buffer, /) -> int:
         self._had_pending_text, self._was_written = False, True
         return super().write(buffer)
 
@@ -182,7 +181,7 @@ class FileWriter(EntryWriter):
             )
         self._prepare_end_of_block()
 
-    def _send(self, data: ReadableBuffer) -> PendingImport:
+    def _send(self, data: Buffer) -> PendingImport:
         with self._translate_errors():
             upload = super()._send(data)
         if self._watch is not None and upload not in self._watch.needed:

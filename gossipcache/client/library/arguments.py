@@ -2,13 +2,11 @@
 
 import io
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Buffer, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import PurePath
-from typing import IO, Any, Union
+from typing import IO, Any
 lazy from pickle import PickleBuffer
-
-lazy from _typeshed import ReadableBuffer
 
 from gossipcache.client.commands.export.command import build_export_request
 from gossipcache.client.commands.import_.sources import check_unique_names, choose_name
@@ -17,7 +15,7 @@ from gossipcache.home.directory import absolute_path
 from gossipcache.requests import ExportRequest, ImportRequest, TaskQuery
 
 AnyPath = str | os.PathLike[str]
-AnyContent = Union["ReadableBuffer", IO[bytes], Iterable["ReadableBuffer"]]
+AnyContent = Buffer | IO[bytes] | Iterable[Buffer]
 """Any buffer such as `bytes`, a binary file object, or an iterable of buffers."""
 CHUNK_BYTES = 2**20
 """The size of file reads, and the target size when coalescing small chunks."""
@@ -54,7 +52,7 @@ def _expand_user(path: AnyPath) -> str:
     return os.path.expanduser(path)
 
 
-def iter_content_chunks(content: AnyContent) -> Iterator[ReadableBuffer]:
+def iter_content_chunks(content: AnyContent) -> Iterator[Buffer]:
     """Return an iterator over `content` as byte buffers, coalescing small ones.
 
     A file is read from its current position. Raises `WrongType` immediately for unsupported
@@ -161,7 +159,7 @@ def _check_not_at_eof(file: Any) -> None:
             )
 
 
-def _coalesce_chunks(chunks: Iterable[memoryview]) -> Iterator[ReadableBuffer]:
+def _coalesce_chunks(chunks: Iterable[memoryview]) -> Iterator[Buffer]:
     """Join consecutive small chunks, because sending each one separately would be slow."""
     pending = bytearray()
     for chunk in chunks:

@@ -16,7 +16,7 @@ Downloads can hold all slots for files. `get` then looks first whether it needs 
 import math
 import os
 import resource
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Awaitable, Buffer, Callable, Coroutine, Iterator
 from contextlib import (
     AbstractAsyncContextManager,
     AsyncExitStack,
@@ -47,7 +47,6 @@ from anyio import (
     to_thread,
 )
 from anyio.lowlevel import RunVar
-lazy from _typeshed import ReadableBuffer
 
 from gossipcache.client.commands.once import FileSlots
 from gossipcache.client.library.arguments import AnyPath, require_byte_view
@@ -534,12 +533,12 @@ class AsyncEntryFile[AnyStr: (bytes, str)]:
             data: AnyStr = await _call_in_thread(self._cache, partial(self._file.read, count))
             return data
 
-    def write(self, data: ReadableBuffer | str) -> Coroutine[Any, Any, int]:
+    def write(self, data: Buffer | str) -> Coroutine[Any, Any, int]:
         """Append all of `data`, and return its size in bytes or characters. Await this."""
         self._unawaited_write_count += 1
         return self._write(data)
 
-    async def _write(self, data: ReadableBuffer | str) -> int:
+    async def _write(self, data: Buffer | str) -> int:
         self._unawaited_write_count -= 1
         # A writer connects when its buffer is full, and stays connected.
         if not self._has_slot and self._may_fill_buffer(data):

@@ -8,13 +8,12 @@ import os
 import stat
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Buffer, Callable
 from contextlib import suppress
 from typing import Protocol
 from weakref import finalize
 
 from msgspec.structs import replace
-lazy from _typeshed import ReadableBuffer, WriteableBuffer
 
 from gossipcache.client.commands.import_.source_modes import add_mask
 from gossipcache.client.library.arguments import require_byte_view
@@ -157,7 +156,7 @@ class EntryFile(io.RawIOBase):
         """Return the current position."""
         return self._offset
 
-    def readinto(self, buffer: WriteableBuffer) -> int:
+    def readinto(self, buffer: Buffer) -> int:
         """Read into `buffer`, and return the number of bytes read."""
         view = memoryview(buffer).cast("B")
         count = max(0, min(len(view), self._size - self._offset))
@@ -314,7 +313,7 @@ class EntryFile(io.RawIOBase):
 class PendingImport(Protocol):
     """Takes the content of an `EntryWriter`. Closing it before `finish` publishes nothing."""
 
-    def send(self, part: ReadableBuffer, /) -> None: ...
+    def send(self, part: Buffer, /) -> None: ...
 
     def finish(self) -> ImportResult: ...
 
@@ -392,7 +391,7 @@ class EntryWriter(io.BufferedIOBase):
         """Return the number of bytes written."""
         return self._size
 
-    def write(self, buffer: ReadableBuffer, /) -> int:
+    def write(self, buffer: Buffer, /) -> int:
         """Append all of `buffer`, and return its size in bytes."""
         if super().closed:
             raise ValueError("write to closed file")
@@ -505,7 +504,7 @@ class EntryWriter(io.BufferedIOBase):
         else:
             super().close()
 
-    def _send(self, data: ReadableBuffer) -> PendingImport:
+    def _send(self, data: Buffer) -> PendingImport:
         """Send the buffer and then `data`, starting the upload if necessary."""
         if self._has_failed:
             raise Interrupted(
