@@ -257,7 +257,11 @@ def test_bucket_sends_each_object_once_when_five_nodes_sync(
         run(*origin, "cp", source / "empty", "s3://data/empty")
         sync(gateways[0])
         upstream.close()
-        sync(gateways[1])
+        # An old listing could make a sync delete files. A cached object can still be read by name.
+        with pytest.raises(AssertionError, match="ServiceUnavailable"):
+            sync(gateways[1])
+        aws = ("aws", "--endpoint-url", f"http://{gateways[1].address}", "s3")
+        assert run(*aws, "cp", "s3://data/empty", "-") == "changed"
 
 
 def inject_fault(origin: FakeOrigin, fault: str, patch: pytest.MonkeyPatch) -> None:
