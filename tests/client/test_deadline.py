@@ -29,7 +29,8 @@ from gossipcache.home.directory import Home
 from gossipcache.home.file_lock import FileLock
 from gossipcache.model.results import ImportResult, ProgressCallback
 from gossipcache.node.fetch.replication_queue import ReplicationQueue
-from gossipcache.node.names.publisher import Publication, Publisher
+from gossipcache.node.names.publication import Publication
+from gossipcache.node.names.publisher import Publisher
 from gossipcache.node.node import Node
 from gossipcache.requests import ImportRequest, TaskQuery
 from gossipcache.testing import cluster

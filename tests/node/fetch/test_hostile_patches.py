@@ -16,7 +16,7 @@ from gossipcache.errors import EntryNotFound
 from gossipcache.model.ids import BlobId, derive_task_id
 from gossipcache.node.fetch.patch_fetch import STALL_TIMEOUT_S, PatchDeadline
 from gossipcache.node.names.patch_creation import PatchCreator
-from gossipcache.node.names.publisher import Publication
+from gossipcache.node.names.publication import Publication
 from gossipcache.node.references.reconciler import PENDING_TTL_S
 from gossipcache.protocol.blob import PATCH_LEAVES_PER_LEAF
 from gossipcache.protocol.manifest import MAX_PATCHES, Patch, sign_manifest
