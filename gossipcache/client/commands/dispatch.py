@@ -8,13 +8,14 @@ from msgspec.structs import replace
 
 from gossipcache.client.commands.name_lookup import (
     Connect,
+    explain_miss,
     find_deletion_target,
     find_target,
     look_up_name,
     retarget_copy,
     strip_slash,
 )
-from gossipcache.errors import UsageError
+from gossipcache.errors import EntryNotFound, UsageError
 from gossipcache.model.results import (
     DeleteResult,
     ExportResult,
@@ -120,6 +121,11 @@ def delete_name(
     confirm(found)
     if not isinstance(found, TaskQuery):
         return delete_folder(connect(), found, request, open_checkouts())
-    result = connect().send(request)
+    try:
+        result = connect().send(request)
+    except EntryNotFound as error:
+        if found.cid.endswith("/") and not request.local:  # The folder may have another tag.
+            explain_miss(connect, found, error)
+        raise
     open_checkouts().remove_task(found)
     return result
