@@ -374,6 +374,29 @@ def test_overwrite_removes_old_flag_before_the_other_files_change(cache, rewrite
     assert read_tree("out") == FILES | {"a": b"third", "_SUCCESS": b""}
 
 
+@pytest.mark.parametrize("flags", [("_metadata", "_SUCCESS"), ("inner/_SUCCESS", "_SUCCESS")])
+@pytest.mark.parametrize("changed", ["a", "inner/b"])
+def test_overwrite_puts_every_flag_back_as_closed_as_it_was(cache, flags, changed) -> None:
+    for flag in flags:
+        cache.import_bytes(b"done", f"run/3/{flag}")
+    cache.export("run/3/", "out")
+    for flag in flags:
+        Path("out", flag).chmod(0o600)
+    cache.import_bytes(b"new", f"run/3/{changed}", replace=True)
+    cache.export("run/3/", "out", overwrite=True)
+    assert read_tree("out") == FILES | {changed: b"new"} | dict.fromkeys(flags, b"done")
+    assert {Path("out", flag).stat().st_mode & 0o777 for flag in flags} == {0o600}
+
+
+def test_delete_names_the_tag_when_folder_has_another(cache) -> None:
+    cache.import_bytes(b"a", "tagged/a", "v1")
+    with pytest.raises(EntryNotFound) as raised:
+        cache.delete("tagged/")
+    assert "v1" in raised.value.hint
+    cache.delete("tagged/", "v1")
+    assert not cache.list("tagged/")
+
+
 def test_replacing_copy_removes_old_flag_before_the_other_files_change(cache, rewrites) -> None:
     cache.import_bytes(b"", "run/3/_SUCCESS")
     cache.copy("run/3/", "best/")

@@ -27,6 +27,8 @@ from gossipcache.model.write_order import (
 )
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ExportRequest, ResolveRequest
 lazy from gossipcache.client.commands.export.command import export
+lazy from gossipcache.files.source_files import read_mask
+lazy from gossipcache.system.disk import OsDisk
 
 EntryRequests = Mapping[ClusterEntry, ExportRequest]
 
@@ -48,16 +50,19 @@ class EntryExporter:
 
         Raises `Conflict` if a listed version is gone, and the errors of `export`.
         """
+        requests = dict(requests)
         for flag in list_completion_flags(requests):
-            self._withdraw_flag(flag, requests)
+            if self._is_flag_outdated(flag, requests):
+                requests[flag] = _withdraw_output(requests[flag])
+                self.results.pop(flag, None)  # The check of another flag has found it up to date.
         for stage in plan_stages(requests, describe_entry):
             self.export_unordered({entry: requests[entry] for entry in stage})
 
-    def _withdraw_flag(self, flag: ClusterEntry, requests: EntryRequests) -> None:
-        """Remove the output of `flag`, unless the rest of its folder is up to date."""
+    def _is_flag_outdated(self, flag: ClusterEntry, requests: EntryRequests) -> bool:
+        """Return whether the output of `flag` vouches for files that are about to change."""
         request, folder = requests[flag], get_folder(flag.name)
         if request.dry_run or not request.overwrite or not os.path.isfile(request.path):
-            return
+            return False
         comparisons = {
             entry: replace(other, overwrite=False, remove_first=False)
             for entry, other in requests.items()
@@ -66,8 +71,8 @@ class EntryExporter:
         if all(os.path.lexists(other.path) for other in comparisons.values()):
             with suppress(Conflict):
                 self.export_unordered(comparisons)
-                return
-        os.unlink(request.path)
+                return False
+        return True
 
     def export_unordered(self, requests: EntryRequests) -> None:
         """Like `export`, for outputs that exist already or that no reader sees yet."""
@@ -134,6 +139,17 @@ class EntryExporter:
 
     def _report_done(self, entry: ClusterEntry) -> None:
         self.on_progress(entry, Progress("export", entry.size, entry.size))
+
+
+def _withdraw_output(request: ExportRequest) -> ExportRequest:
+    """Remove an output, and return a request that creates it no more open than it was."""
+    disk = OsDisk()
+    found = disk.stat(request.path)
+    if found is None:
+        return request
+    mask = read_mask(disk, request.path, found)
+    os.unlink(request.path)
+    return replace(request, umask=request.umask | mask)
 
 
 def is_small(entry: ClusterEntry) -> bool:
