@@ -223,10 +223,10 @@ def test_delete_prefix_reports_each_entry_when_some_fail(
     def refuse_one(client: ControlClient, batch: Any, entries: Any) -> Any:
         for position, entry in enumerate(entries):
             if entry[0].task.cid == "some/a":
-                yield position, refusal, b""
+                yield position, refusal
             else:
-                ((_, outcome, content),) = run_batch(client, batch, [entry])
-                yield position, outcome, content
+                ((_, outcome),) = run_batch(client, batch, [entry])
+                yield position, outcome
 
     for name in ("some/a", "some/b"):
         publisher.import_bytes(b"data", name)

@@ -48,7 +48,47 @@ def test_export_files_takes_one_request_for_files_of_a_directory_when_cold_and_w
         assert {(item.size, item.network_bytes) for item in results} == {(1000, network_bytes)}
         assert (output / "000").stat().st_mode & 0o777 == 0o700
         assert (output / "001").stat().st_mtime_ns == 10**18
-    assert paths == ["contents"] * 2
+    assert paths == ["reads"] * 2
+
+
+@pytest.mark.parametrize("size_bytes", [300_000, MAX_BATCHED_FILE_BYTES])
+def test_export_files_takes_one_request_when_entries_need_a_download(
+    daemon: EmbeddedDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size_bytes: int
+) -> None:
+    files, reader = make_files(20, size_bytes), daemon.add_peer().cache
+    for name, data in files.items():
+        daemon.cache.import_bytes(data, name)
+    paths = log_requests(monkeypatch)
+
+    results = reader.export_files((name, tmp_path / name) for name in files)
+
+    assert paths == ["reads"]
+    assert {name: (tmp_path / name).read_bytes() for name in files} == files
+    assert {item.network_bytes for item in results} == {size_bytes}
+    assert len(reader.list(local=True)) == len(files)
+
+
+@pytest.mark.parametrize("is_directory", [True, False])
+def test_export_files_downloads_only_the_files_whose_outputs_differ(
+    daemon: EmbeddedDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_directory: bool
+) -> None:
+    files, peer = make_files(20, MAX_BATCHED_FILE_BYTES), daemon.add_peer()
+    source = write_files(tmp_path / "set", files)
+    if is_directory:
+        daemon.cache.import_file(source)
+    else:
+        daemon.cache.import_files((source / path, f"set/{path}") for path in files)
+    output = write_files(tmp_path / "output", files | {"010": files["010"] + b"!"})
+    paths = log_requests(monkeypatch)
+
+    results = peer.cache.export_files(((f"set/{n}", output / n) for n in files), overwrite=True)
+
+    assert paths == ["reads"] * 2
+    assert {path.name: path.read_bytes() for path in output.iterdir()} == files
+    changed = [Path(item.path).name for item in results if item.updated or item.network_bytes]
+    assert changed == ["010"]
+    received_bytes = peer.node.metrics.value("piece_received_bytes")
+    assert MAX_BATCHED_FILE_BYTES <= received_bytes <= 4 * MAX_BATCHED_FILE_BYTES
 
 
 def test_export_files_gives_each_name_its_outcome_when_batch_cannot_have_it(

@@ -326,7 +326,7 @@ def test_batch_import_pairs_content_with_requests(
 ) -> None:
     entries = [(ImportRequest(cid=f"x{number}", pin=True), b"\n{}") for number in range(250)]
     replies = client.run_batch(BatchImportRequest(), entries)
-    cids = [result.name for _, result, _ in replies if isinstance(result, ImportResult)]
+    cids = [result.name for _, result in replies if isinstance(result, ImportResult)]
     assert cids == [f"x{number}" for number in range(250)]
     assert daemon.cache.read("x249") == b"\n{}"
 

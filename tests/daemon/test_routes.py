@@ -40,7 +40,6 @@ USER_ROUTES = {
     "GET /v1/transfers",
     "GET /v1/usage",
     "HEAD /v1/entries/{name}/content",
-    "POST /v1/contents",
     "POST /v1/copies",
     "POST /v1/probes",
     "POST /v1/pushes",

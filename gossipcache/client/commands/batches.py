@@ -2,15 +2,17 @@
 
 import os
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, nullcontext, suppress
 from contextvars import copy_context
+from functools import cache, partial
 from itertools import takewhile
 
 from msgspec.structs import replace
 
 from gossipcache.client.transport.api import ControlClient
+from gossipcache.client.transport.responses import decode_result
 from gossipcache.errors import (
     GossipcacheError,
     NodeUnreachable,
@@ -26,10 +28,13 @@ from gossipcache.requests import (
     MAX_BATCH_ENTRIES,
     MAX_BATCHED_FILE_BYTES,
     MAX_SMALL_IMPORT_BYTES,
-    BatchFetchRequest,
     BatchImportRequest,
+    BatchReadRequest,
     ExportRequest,
+    FetchRequest,
+    FileRanges,
     ImportRequest,
+    TaskQuery,
 )
 from gossipcache.system.thread_call import ThreadCall
 lazy from gossipcache.client.commands.export.command import export
@@ -44,6 +49,7 @@ lazy from gossipcache.model.write_order import (
     iter_folders,
     plan_stages,
 )
+lazy from gossipcache.protocol.digests import has_digest
 lazy from gossipcache.system.disk import OsDisk
 lazy from gossipcache.system.filesystem import Disk
 
@@ -115,7 +121,7 @@ def _import_together(
     def run(batch: list[tuple[int, bytes]]) -> None:
         entries = [(small_imports.pop(index), data) for index, data in batch]
         with suppress(GossipcacheError):  # The entries are then retried individually.
-            for position, outcome, _ in client.run_batch(BatchImportRequest(), entries):
+            for position, outcome in client.run_batch(BatchImportRequest(), entries):
                 results[batch[position][0]] = outcome
 
     def run_alone(request: ImportRequest) -> ImportResult:
@@ -150,25 +156,20 @@ def export_small_files(
 
     `token` names the temporary files.
     """
-    indexes = (
-        index
-        for index, request in enumerate(requests)
-        if is_regular_destination(str(request.path))
-        and os.path.isdir(request.path.parent)  # Only `export` creates a directory.
-        and not request.dry_run
-        and not request.path_filter.has_patterns
-    )
+    is_directory = cache(os.path.isdir)
+    indexes_by_read = defaultdict[BatchReadRequest, list[int]](list)
+    for index, request in enumerate(requests):
+        if not (is_plain_export(request) and is_regular_destination(str(request.path))):
+            continue
+        if is_directory(request.path.parent):  # Only `export` creates a directory.
+            # The export that gets what fails here waits for the holders, so a batch need not.
+            task = request.task
+            read = BatchReadRequest(task.tag, task.consistent, fails_fast=True, for_export=True)
+            indexes_by_read[read].append(index)
 
-    def fetch(batch: list[int]) -> Generator[tuple[int, tuple[bytes, FetchResult]]]:
-        entries = [(requests[index].fetch_request, None) for index in batch]
-        with suppress(GossipcacheError):  # The entries are then retried individually.
-            for position, result, data in client.run_batch(BatchFetchRequest(), entries):
-                if not isinstance(result, GossipcacheError):
-                    yield batch[position], (data, result)
-
-    def run(batch: list[int]) -> None:
+    def run(read: BatchReadRequest, batch: list[int]) -> None:
         started = time.monotonic()
-        with closing(fetch(batch)) as files:
+        with closing(_fetch_small_files(client, read, {n: requests[n] for n in batch})) as files:
             for group in map(dict, pack_batches(files, lambda item: len(item[1][0]))):
                 outcomes = write_small_outputs(OsDisk(), requests, group, f"{token}-{min(group):x}")
                 for index, outcome in outcomes.items():
@@ -176,7 +177,54 @@ def export_small_files(
                         outcome = replace(outcome, seconds=time.monotonic() - started)
                     on_outcome(index, outcome)
 
-    run_concurrently(client, run, pack_batches(indexes, lambda _: 0))
+    for read, indexes in indexes_by_read.items():
+        run_concurrently(client, partial(run, read), pack_batches(indexes, lambda _: 0))
+
+
+def is_plain_export(request: ExportRequest) -> bool:
+    """Return whether an export asks for the current version, and for nothing that a batch lacks."""
+    task = request.task
+    if task != TaskQuery(task.cid, task.tag, consistent=task.consistent):
+        return False
+    has_options = request.local or request.link or request.timeout_s or request.dry_run
+    return not (has_options or request.path_filter.has_patterns)
+
+
+def _fetch_small_files(
+    client: ControlClient,
+    read: BatchReadRequest,
+    requests: Mapping[int, ExportRequest],
+    *,
+    may_use_outputs: bool = True,
+) -> Generator[tuple[int, tuple[bytes, FetchResult]]]:
+    """Yield the content that a batch provides. An output that is up to date saves a download."""
+    indexes, outdated = list(requests), {}
+    files = [
+        FileRanges(request.task.cid, has_output=may_use_outputs and os.path.isfile(request.path))
+        for request in requests.values()
+    ]
+    # Whatever fails is retried individually.
+    with suppress(GossipcacheError), closing(client.read_batch(read, files)) as replies:
+        for position, ranges, description in replies:
+            if isinstance(ranges, GossipcacheError) or description is None:
+                continue
+            index, result = indexes[position], decode_result(FetchRequest, description)
+            data = _read_output(requests[index], result) if result.withheld_digest else ranges[0]
+            if data is None:
+                outdated[index] = requests[index]
+            else:
+                yield index, (data, result)
+    if outdated:
+        yield from _fetch_small_files(client, read, outdated, may_use_outputs=False)
+
+
+def _read_output(request: ExportRequest, result: FetchResult) -> bytes | None:
+    """Return the content of the existing output, if it is what the node has withheld."""
+    with suppress(OSError), open(request.path, "rb") as file:
+        data = file.read(result.size + 1)
+        if has_digest(data, result.withheld_digest):
+            return data
+    return None
 
 
 def write_small_outputs(

@@ -201,8 +201,7 @@ def _send_batch(
     ]
     replies: dict[int, DeleteResult | GossipcacheError] = {}
     try:
-        lines = client.run_batch(BatchDeleteRequest(timeout_s), entries)
-        replies.update((position, outcome) for position, outcome, _ in lines)
+        replies.update(client.run_batch(BatchDeleteRequest(timeout_s), entries))
     except GossipcacheError as error:
         return [replies.get(position, error) for position in range(len(tasks))]
     return [replies[position] for position in range(len(tasks))]

@@ -11,5 +11,5 @@ def read_files(
     client: ControlClient, request: BatchReadRequest, files: Sequence[str | FileRanges]
 ) -> list[list[bytes] | GossipcacheError]:
     """Return the ranges or the error of each file, in order. See `ControlClient.read_batch`."""
-    outcomes = dict(client.read_batch(request, files))
+    outcomes = {index: outcome for index, outcome, _ in client.read_batch(request, files)}
     return [outcomes[index] for index in range(len(files))]

@@ -81,6 +81,7 @@ from gossipcache.requests import (
 lazy from gossipcache.client.transport.http import Part
 
 Fields = Mapping[str, object]
+_FileReply = tuple[int, list[bytes] | GossipcacheError, JsonObject | None]
 
 JSON_TYPE = "application/json"
 NDJSON_TYPE = "application/x-ndjson"
@@ -305,8 +306,8 @@ class ControlClient:
 
     def run_batch[R](
         self, batch: Request[None], entries: Sequence[tuple[Request[R], bytes | None]]
-    ) -> Iterator[tuple[int, R | GossipcacheError, bytes]]:
-        """Send (request, content) pairs, and yield the index, outcome and content of each reply."""
+    ) -> Iterator[tuple[int, R | GossipcacheError]]:
+        """Send (request, content) pairs, and yield the index and the outcome of each reply."""
         body = []
         for request, content in entries:
             parameters = self._to_parameters(request)
@@ -321,39 +322,41 @@ class ControlClient:
                     outcome = decode_result(type(entries[line.entry][0]), line.get_result())
                 except GossipcacheError as error:
                     outcome = error
-                yield line.entry, outcome, b"".join(response.iter_bytes(line.bytes or 0))
+                yield line.entry, outcome
                 line = response.read_line()
             line.get_result()
             response.finish()
 
     def read_batch(
         self, request: BatchReadRequest, files: Sequence[str | FileRanges]
-    ) -> Generator[tuple[int, list[bytes] | GossipcacheError]]:
-        """Yield the index and the outcome of each file once, in the order of arrival.
+    ) -> Generator[_FileReply]:
+        """Yield the index, the ranges or the error, and the result of each file, as they arrive.
 
-        A name stands for one range with all of the content.
+        A name stands for one range with all of the content. Only an export has results.
         """
         valid = []
         for index, file in enumerate(files):
             try:
                 encode_task_name(file if isinstance(file, str) else file.name, request.tag)
             except UsageError as error:
-                yield index, error
+                yield index, error, None
             else:
                 valid.append(index)
         pending = dict(enumerate(valid))
         try:
             with closing(self._read_files(request, [files[index] for index in valid])) as outcomes:
-                for position, outcome in outcomes:
+                for position, outcome, result in outcomes:
                     if position in pending:  # The node's timeout may follow a file's last chunk.
-                        yield pending.pop(position), outcome
+                        yield pending.pop(position), outcome, result
         except TimedOut as error:  # The files that have arrived are still of use.
-            yield from dict.fromkeys(pending.values(), error).items()
+            for index in pending.values():
+                yield index, error, None
 
     def _read_files(
         self, request: BatchReadRequest, files: Sequence[str | FileRanges]
-    ) -> Generator[tuple[int, list[bytes] | GossipcacheError]]:
-        request = msgspec.structs.replace(request, consistent=self._consistent)
+    ) -> Generator[_FileReply]:
+        if self._consistent:
+            request = msgspec.structs.replace(request, consistent=True)
         body, parts = msgspec.json.encode(files), dict[int, dict[int, list[bytes]]]()
         if len(body) > MAX_BATCH_BODY_BYTES:
             raise UsageError(
@@ -366,12 +369,13 @@ class ControlClient:
                 if line.error is not None:
                     parts.pop(line.entry, None)
                     error = line.error
-                    yield line.entry, from_code(error.code, error.message, error.hint)
+                    yield line.entry, from_code(error.code, error.message, error.hint), None
                     continue
                 chunks = parts.setdefault(line.entry, {}).setdefault(line.range, [])
                 chunks += response.iter_bytes(line.bytes or 0)
                 if not line.more:
-                    yield line.entry, list(map(b"".join, parts.pop(line.entry).values()))
+                    ranges = list(map(b"".join, parts.pop(line.entry).values()))
+                    yield line.entry, ranges, line.result
             for warning in line.get_result()["warnings"]:
                 warning_handler.get()(warning)
             response.finish()

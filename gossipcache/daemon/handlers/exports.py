@@ -1,13 +1,11 @@
 """The handlers that provide the content for a client's output."""
 
 import os
-from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import PurePath
 
-import trio
 from msgspec.structs import replace
 
 from gossipcache import requests
@@ -16,16 +14,13 @@ from gossipcache.daemon.handlers.progress_stream import finish_with_result, run_
 from gossipcache.daemon.handlers.request_body import (
     open_received_file,
     open_required_file,
-    read_batch_requests,
 )
-from gossipcache.errors import GossipcacheError
-from gossipcache.httpd.ndjson import NDJSON_HEADER, encode_line
+from gossipcache.httpd.ndjson import encode_line
 from gossipcache.model.results import ProgressCallback
 from gossipcache.node.commands.export import ExportHandle
-from gossipcache.node.commands.read_batch import Chunk
 from gossipcache.node.progress import ProgressTracker, run_with_progress
 from gossipcache.system.disk import OsFile, create_memory_file
-from gossipcache.system.filesystem import Buffer, DiskFile
+from gossipcache.system.filesystem import DiskFile
 from gossipcache.system.segmented_file import SegmentedFile
 
 
@@ -65,38 +60,6 @@ async def fetch_task(call: ApiCall, request: requests.FetchRequest) -> None:
             await export.verify()
             await exchange.write(encode_line({"result": {"is_verified": True}}))
     await exchange.finish()
-
-
-async def fetch_batch(call: ApiCall, _request: requests.BatchFetchRequest) -> None:
-    """Respond with the small files of a batch read, each in one frame with its description."""
-    exchange, write_lock = call.exchange, trio.Lock()
-    fetches = await read_batch_requests(exchange, requests.FetchRequest)
-    plain = [n for n, item in enumerate(fetches) if not (item.local or item.link or item.timeout_s)]
-    contents = defaultdict[int, list[Buffer]](list)
-    sent_count = 0
-
-    async def deliver(chunks: Sequence[Chunk]) -> None:
-        nonlocal sent_count
-        parts: list[Buffer] = []
-        for chunk in chunks:
-            index = plain[chunk.position]
-            if isinstance(chunk.content, GossipcacheError):  # A `FetchRequest` can do better.
-                contents.pop(index, None)
-                continue
-            contents[index].append(chunk.content)
-            if chunk.result is not None:
-                line = {"entry": index, "bytes": chunk.result.size, "result": chunk.result}
-                parts += encode_line(line), *contents.pop(index)
-                sent_count += 1
-        async with write_lock:
-            await exchange.write(b"".join(parts))
-
-    await exchange.start_response(200, [NDJSON_HEADER], is_ndjson=True)
-    # The export that gets what fails here waits for the holders, so we need not.
-    await call.node.services.batch_reader.read_many(
-        [fetches[index].task for index in plain], {}, deliver, fails_fast=True, for_export=True
-    )
-    await finish_with_result(exchange, {"entries": sent_count})
 
 
 async def write_outline(call: ApiCall, request: requests.OutlineRequest) -> None:

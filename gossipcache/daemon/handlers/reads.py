@@ -42,32 +42,46 @@ async def read_batch(call: ApiCall, request: requests.BatchReadRequest) -> None:
         raise UsageError(
             "invalid request body: expected a JSON array of names and ranges"
         ) from error
-    queries, ranges = [], {}
+    queries, ranges, with_output = [], {}, set()
     for position, file in enumerate(files):
         name = file if isinstance(file, str) else file.name
         queries.append(requests.TaskQuery(name, request.tag, consistent=request.consistent))
-        if not isinstance(file, str):
+        if isinstance(file, str):
+            continue
+        if file.ranges is not None:
             ranges[position] = [slice(*bounds) for bounds in file.ranges]
+        if file.has_output:
+            with_output.add(position)
+    if request.for_export and ranges:
+        raise UsageError("invalid request body: an export takes no ranges")
 
     async def deliver(chunks: Sequence[Chunk]) -> None:
         parts: list[Buffer] = []
-        for position, content, is_last, index, _ in chunks:
+        for position, content, is_last, index, result in chunks:
             if isinstance(content, GossipcacheError):
                 parts.append(encode_entry_error(position, content))
             else:
-                line = {
+                line: dict[str, object] = {
                     "entry": position,
                     "range": index,
                     "bytes": len(content),
                     "more": not is_last,
                 }
+                if result is not None:
+                    line["result"] = result
                 parts += encode_line(line), content
         async with write_lock:
             await exchange.write(b"".join(parts))
 
     await exchange.start_response(200, [NDJSON_HEADER], is_ndjson=True)
     await call.node.services.batch_reader.read_many(
-        queries, ranges, deliver, fails_fast=request.fails_fast, timeout_s=request.timeout_s
+        queries,
+        ranges,
+        deliver,
+        fails_fast=request.fails_fast,
+        for_export=request.for_export,
+        with_output=with_output,
+        timeout_s=request.timeout_s,
     )
     # The head, which usually carries the warnings, has preceded the lookups.
     await finish_with_result(exchange, {"warnings": list(exchange.warnings)})

@@ -82,7 +82,6 @@ _ROUTES: tuple[tuple[type[Request[Any]], Callable[[ApiCall, Any], object]], ...]
     ),
     requests.PinsRequest.handled_by(lambda call, _: call.node.services.pins.list_pins()),
     requests.BatchImportRequest.handled_by(imports.import_batch),
-    requests.BatchFetchRequest.handled_by(exports.fetch_batch),
     requests.BatchReadRequest.handled_by(reads.read_batch),
     requests.BatchCopyRequest.handled_by(tasks.copy_batch),
     requests.BatchDeleteRequest.handled_by(tasks.delete_batch),

@@ -4,7 +4,7 @@ The names are taken a slice at a time. Each slice goes through three steps, and 
 the next what it cannot do:
 
 1. Small entries are resolved and fetched together. Those that come in parts follow, a few at a
-   time.
+   time. An export also downloads the entries that are too large for that, but fit in a batch.
 2. The paths inside directories are resolved together, and read directory by directory.
 3. The rest is read one by one. That also finds the right error for each failure.
 
@@ -20,6 +20,7 @@ from collections.abc import (
     AsyncIterator,
     Awaitable,
     Callable,
+    Container,
     Iterable,
     Mapping,
     Sequence,
@@ -118,14 +119,16 @@ class BatchReader:
         *,
         fails_fast: bool = False,
         for_export: bool = False,
+        with_output: Container[int] = (),
         timeout_s: float | None = None,
     ) -> None:
         """Deliver the content or the error of each query. See `ContentRequest.fails_fast`.
 
         `ranges` has the wanted parts of those files that are not wanted whole, by position.
         With `for_export`, each file gets a `FetchResult`, and only small ones are delivered.
+        At the positions `with_output`, a file that needs a download is only described.
         """
-        batch_type = _ExportBatch if for_export else _Batch
+        batch_type = partial(_ExportBatch, with_output=with_output) if for_export else _Batch
         batch = batch_type(self, queries, ranges, deliver, fails_fast, timeout_s or math.inf)
         for start in range(0, len(queries), SLICE_NAMES):
             await batch.read_slice(range(start, min(start + SLICE_NAMES, len(queries))))
@@ -246,26 +249,33 @@ class _Batch:
             {position: size for position, size in sizes.items() if size <= MAX_BATCHED_FILE_BYTES},
             lambda group: self._read_resolved({item: resolutions[item] for item in group}),
         )
-        offered = [
+        remaining = [
             position
             for position, item in resolutions.items()
-            if item.part_source is not None and not item.is_stale and position in self._pending
+            if position in self._pending and not item.is_stale and self._can_fetch(item)
         ]
         await for_each_concurrent(
-            offered,
+            remaining,
             # A resolution keeps its content, so we let go of each one.
-            lambda position: self._read_offered(position, resolutions.pop(position), deadline),
+            lambda position: self._read_missing(position, resolutions.pop(position), deadline),
             limit=MAX_WINDOW_PARTS,
         )
         return set(sizes)
 
-    async def _read_offered(self, position: int, resolution: Resolution, deadline: float) -> None:
-        services, found = self.services, {}
+    def _can_fetch(self, resolution: Resolution) -> bool:
+        return resolution.part_source is not None
+
+    async def _read_missing(self, position: int, resolution: Resolution, deadline: float) -> None:
+        found = {}
         with suppress(*_READ_ERRORS), trio.move_on_at(deadline):
-            async with services.inspector.guard_read(resolution.query, is_needed=self.fails_fast):
-                await services.resolver.prefetcher.fetch_parts(resolution, ProgressTracker())
-            found = await self._read_resolved({position: resolution})
+            guard = self.services.inspector.guard_read(resolution.query, is_needed=self.fails_fast)
+            async with guard:
+                found = await self._fetch_entry(position, resolution)
         await self._send_files(found)
+
+    async def _fetch_entry(self, position: int, resolution: Resolution) -> dict[int, bytes]:
+        await self.services.resolver.prefetcher.fetch_parts(resolution, ProgressTracker())
+        return await self._read_resolved({position: resolution})
 
     async def _read_resolved(self, resolutions: Mapping[int, Resolution]) -> dict[int, bytes]:
         found = await self.services.exporter.read_resolved(resolutions)
@@ -431,7 +441,10 @@ class _Batch:
 class _ExportBatch(_Batch):
     """A batch that describes each file, and refuses those that need an export of their own."""
 
+    with_output: Container[int] = ()
     _describers: dict[int, Callable[[], FetchResult]] = field(default_factory=dict)
+    _withheld: dict[int, str] = field(default_factory=dict)
+    """The digest of each file that we do not download, because its output may be up to date."""
 
     _linger_s = 0.0  # A download that lingered would keep such an export from using patches.
 
@@ -444,7 +457,27 @@ class _ExportBatch(_Batch):
             return chunk
         durations = self.services.readers.metrics.command_duration_seconds
         durations.labels("export", "ok").observe(self._spent_s)
-        return chunk._replace(result=self._describers.pop(chunk.position)())
+        result = self._describers.pop(chunk.position)()
+        if chunk.position in self._withheld:
+            result = replace(result, withheld_digest=self._withheld.pop(chunk.position))
+        return chunk._replace(result=result)
+
+    @override
+    def _can_fetch(self, resolution: Resolution) -> bool:
+        return super()._can_fetch(resolution) or self.services.exporter.needs_download(resolution)
+
+    @override
+    async def _fetch_entry(self, position: int, resolution: Resolution) -> dict[int, bytes]:
+        exporter, reference = self.services.exporter, resolution.reference
+        if reference is None or resolution.part_source is not None:
+            return await super()._fetch_entry(position, resolution)
+        if position in self.with_output:
+            self._withheld[position] = reference.signed.manifest.digest
+            self._describers[position] = partial(exporter.describe_unmoved, reference)
+            return {position: b""}
+        data, result = await exporter.download_small(resolution.query, reference)
+        self._describers[position] = partial(replace, result)
+        return {position: data}
 
     @override
     async def _read_resolved(self, resolutions: Mapping[int, Resolution]) -> dict[int, bytes]:
@@ -466,8 +499,13 @@ class _ExportBatch(_Batch):
         if found is None or found[1].size > MAX_BATCHED_FILE_BYTES:
             return None
         entry, file = found
+        is_present = reader.blob.source.has_range(file)
+        if position in self.with_output and not is_present:
+            self._withheld[position] = f"blake3:{entry.digest.hex()}"
+            self._describers[position] = partial(self._describe, reader, entry, is_stored=True)
+            return None
         # The first files may just have arrived with the listing.
-        is_stored = reader.blob.source.has_range(file) and not reader.tracker.sources
+        is_stored = is_present and not reader.tracker.sources
         self._describers[position] = partial(self._describe, reader, entry, is_stored=is_stored)
         return file
 
@@ -488,7 +526,10 @@ class _ExportBatch(_Batch):
 
     @override
     async def _read_alone(self, position: int, directory: SignedManifest | None = None) -> None:
-        await self._fail([position], _make_refusal(self.queries[position]))
+        if position in self._withheld:
+            await self._send([Chunk(position, b"")])
+        else:
+            await self._fail([position], _make_refusal(self.queries[position]))
 
 
 def _make_refusal(query: TaskQuery) -> UsageError:

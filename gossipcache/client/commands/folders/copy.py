@@ -205,7 +205,7 @@ def _run_copies(client: ControlClient, copies: Sequence[EntryCopy]) -> list[Impo
 
     def run(batch: list[CopyRequest]) -> None:
         replies = client.run_batch(BatchCopyRequest(), [(request, None) for request in batch])
-        for position, outcome, _ in replies:
+        for position, outcome in replies:
             if isinstance(outcome, GossipcacheError):
                 failures[batch[position].task.cid] = outcome
             else:
