@@ -3,6 +3,8 @@
 import os
 import shlex
 import stat
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -49,6 +51,22 @@ def import_directory(cache: Cache, name: str) -> None:
     Path("source/x.json").write_text("x")
     Path("source/y.bin").write_text("y")
     cache.import_file("source", name)
+
+
+def test_export_loads_no_driver_when_all_files_are_small(
+    daemon: EmbeddedDaemon, cache: Cache
+) -> None:
+    cache.import_bytes(b"", "run/30/_SUCCESS")
+    arguments = ["--home", str(daemon.home.path), "export", "run/30/", "out"]
+    code = (
+        f"import sys; from gossipcache.cli.app import main; main({arguments}); print(*sys.modules)"
+    )
+
+    modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+
+    assert read_tree("out") == {"a": b"other", "_SUCCESS": b""}
+    assert "gossipcache.client.commands.export.update" not in modules
+    assert "gossipcache.client.checkouts.cache" not in modules
 
 
 def test_stat_sums_up_the_entries_of_the_tag(run: RunCli, cache: Cache) -> None:

@@ -151,10 +151,12 @@ def export_small_files(
     requests: Sequence[ExportRequest],
     on_outcome: Callable[[int, ExportResult | GossipcacheError], None],
     token: str,
+    digests: Sequence[str] | None = None,
 ) -> None:
     """Run the exports that a batch can do, and report each by its index, from any thread.
 
-    `token` names the temporary files.
+    `token` names the temporary files. A batch reads current versions, so a caller that wants
+    others left out passes the `digests` that it expects.
     """
     is_directory = cache(os.path.isdir)
     indexes_by_read = defaultdict[BatchReadRequest, list[int]](list)
@@ -167,10 +169,14 @@ def export_small_files(
             read = BatchReadRequest(task.tag, task.consistent, fails_fast=True, for_export=True)
             indexes_by_read[read].append(index)
 
+    def is_expected(index: int, result: FetchResult) -> bool:
+        return digests is None or result.digest == digests[index]
+
     def run(read: BatchReadRequest, batch: list[int]) -> None:
         started = time.monotonic()
         with closing(_fetch_small_files(client, read, {n: requests[n] for n in batch})) as files:
-            for group in map(dict, pack_batches(files, lambda item: len(item[1][0]))):
+            wanted = (item for item in files if is_expected(item[0], item[1][1]))
+            for group in map(dict, pack_batches(wanted, lambda item: len(item[1][0]))):
                 outcomes = write_small_outputs(OsDisk(), requests, group, f"{token}-{min(group):x}")
                 for index, outcome in outcomes.items():
                     if isinstance(outcome, ExportResult):

@@ -1,7 +1,7 @@
 """Export listed entries, each in its listed version, and the last file of each folder last."""
 
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -21,7 +21,6 @@ from gossipcache.model.results import ClusterEntry, ExportResult, Progress
 from gossipcache.model.write_order import (
     describe_entry,
     get_folder,
-    has_completion_name,
     list_completion_flags,
     plan_stages,
 )
@@ -77,34 +76,19 @@ class EntryExporter:
     def export_unordered(self, requests: EntryRequests) -> None:
         """Like `export`, for outputs that exist already or that no reader sees yet."""
         remaining = {entry: item for entry, item in requests.items() if entry not in self.results}
-        # A batch reads current versions, and a reader would trust a wrong last file at once.
-        small = [
-            entry
-            for entry, request in remaining.items()
-            if is_small(entry) and not (request.dry_run or has_completion_name(entry.name))
-        ]
-        if small:
-            # A batch takes neither of these. The caller has found the files of a `local` export.
-            batch = [replace(remaining[entry], link=False, local=False) for entry in small]
-            take = partial(self._take_outcome, small)
-            export_small_files(self.client, batch, take, self.token)
+        small = [entry for entry in remaining if is_small(entry)]
+
+        def take_outcome(index: int, outcome: ExportResult | GossipcacheError) -> None:
+            if isinstance(outcome, ExportResult):
+                self._add_result(small[index], outcome)
+
+        # A batch takes neither of these. The caller has found the files of a `local` export.
+        batch = [replace(remaining[entry], link=False, local=False) for entry in small]
+        digests = [entry.digest for entry in small]
+        export_small_files(self.client, batch, take_outcome, self.token, digests)
         # That includes the failures of a batch, for each of which the driver has the right error.
         alone = [item for item in remaining.items() if item[0] not in self.results]
         run_until_failure(self.client, alone, lambda item: self._export_alone(*item))
-
-    def _take_outcome(
-        self,
-        entries: Sequence[ClusterEntry],
-        index: int,
-        outcome: ExportResult | GossipcacheError,
-    ) -> None:
-        entry = entries[index]
-        if isinstance(outcome, GossipcacheError):
-            return
-        if outcome.digest == entry.digest:
-            self._add_result(entry, outcome)
-        elif outcome.added:  # It must not stay if the listed version is gone.
-            os.unlink(outcome.path)
 
     def _export_alone(self, entry: ClusterEntry, request: ExportRequest) -> None:
         # As in a directory, only large files are linked.

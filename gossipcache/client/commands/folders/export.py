@@ -31,7 +31,6 @@ from gossipcache.client.commands.folders.layout import (
     plan_layout,
 )
 from gossipcache.client.commands.folders.progress import FolderProgress
-from gossipcache.client.commands.folders.stat import check_cached
 from gossipcache.client.commands.new_directories import make_directory
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.client.transport.caller_errors import convert_os_error, mark_errors
@@ -50,6 +49,7 @@ from gossipcache.model.write_order import describe_entry, list_completion_flags,
 from gossipcache.requests import ExportRequest
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.paths import find_status, is_dir, is_present
+lazy from gossipcache.client.commands.folders.stat import check_cached
 
 
 def export_folder(
