@@ -62,7 +62,7 @@ from gossipcache.requests import (
 lazy from gossipcache.cli.send import list_hosts, show_hosts
 lazy from gossipcache.client.commands.folder_listing import Folder
 lazy from gossipcache.client.commands.prefix_delete import plan_deletion, run_deletion
-lazy from gossipcache.model.folder_results import FolderStatResult
+lazy from gossipcache.model.folder_results import FolderExportResult, FolderStatResult
 
 
 @click.command("stat", epilog=format_examples("stat model -t v2", "stat run-7/step-900/"))
@@ -162,7 +162,7 @@ def _export_to_hosts(
 
 def print_export_result(
     options: GlobalOptions,
-    result: ExportResult,
+    result: ExportResult | FolderExportResult,
     target: str,
     *,
     dry_run: bool = False,
@@ -354,7 +354,9 @@ def _format_stat_result(info: StatResult) -> list[str]:
     return format_fields(fields)
 
 
-def format_export_result(result: ExportResult, *, dry_run: bool) -> Iterator[str]:
+def format_export_result(
+    result: ExportResult | FolderExportResult, *, dry_run: bool
+) -> Iterator[str]:
     """Yield the lines that say what an export changed, and where the content came from."""
     for change in result.changes:
         yield f"{change.action:7} {change.path}"

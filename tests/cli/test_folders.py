@@ -69,6 +69,14 @@ def test_export_loads_no_driver_when_all_files_are_small(
     assert "gossipcache.client.checkouts.cache" not in modules
 
 
+def test_export_and_push_report_no_fields_of_an_entry(run: RunCli) -> None:
+    exported = run("--json", "export", "run/3/", "out").json
+    pushed = run("--json", "push", "run/3/", "--to", "all").json
+
+    assert exported["size"] == pushed["size"] == sum(map(len, FILES.values()))
+    assert not {"digest", "version", "hosts"} & (exported.keys() | pushed.keys())
+
+
 def test_stat_sums_up_the_entries_of_the_tag(run: RunCli, cache: Cache) -> None:
     found = run("--json", "stat", "run/3/").json
     assert (found["files"], found["size"]) == (4, sum(map(len, FILES.values())))

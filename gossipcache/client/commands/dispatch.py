@@ -42,7 +42,12 @@ lazy from gossipcache.client.commands.folders.export import export_folder
 lazy from gossipcache.client.commands.folders.push import push_folder
 lazy from gossipcache.client.commands.folders.stat import stat_folder
 lazy from gossipcache.client.commands.remote_export.command import RemoteExport
-lazy from gossipcache.model.folder_results import FolderCopyResult, FolderStatResult
+lazy from gossipcache.model.folder_results import (
+    FolderCopyResult,
+    FolderExportResult,
+    FolderPushResult,
+    FolderStatResult,
+)
 
 OpenCheckouts = Callable[[], "CheckoutCache"]
 
@@ -61,7 +66,7 @@ def export_name(
     target: str,
     options: Mapping[str, Any],
     on_progress: ProgressCallback | None,
-) -> ExportResult:
+) -> ExportResult | FolderExportResult:
     """Export an entry or a folder. `options` are fields of `ExportRequest`."""
     with look_up_name(connect, task) as found:
         if isinstance(found, TaskQuery):
@@ -93,7 +98,7 @@ def prepare_remote_export(
 
 def push_name(
     connect: Connect, request: PushRequest, on_progress: ProgressCallback | None
-) -> PushResult:
+) -> PushResult | FolderPushResult:
     with look_up_name(connect, request.task) as found:
         if isinstance(found, TaskQuery):
             return connect().send(replace(request, task=found), on_progress)

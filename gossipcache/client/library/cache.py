@@ -108,7 +108,12 @@ from gossipcache.system.filesystem import ROOT_UID
 lazy from gossipcache.client.commands.folders.entry_exports import is_small
 lazy from gossipcache.client.commands.folders.export import export_folder
 lazy from gossipcache.client.commands.spread.command import import_spread
-lazy from gossipcache.model.folder_results import FolderCopyResult, FolderStatResult
+lazy from gossipcache.model.folder_results import (
+    FolderCopyResult,
+    FolderExportResult,
+    FolderPushResult,
+    FolderStatResult,
+)
 
 MAX_FOLDER_RELISTINGS = 2
 """How often `get` starts over because a file of the folder has changed."""
@@ -878,7 +883,7 @@ class Cache:
         verbose: bool = False,
         timeout_s: float | None = None,
         progress: ProgressCallback | None = None,
-    ) -> ExportResult:
+    ) -> ExportResult | FolderExportResult:
         """Download an entry to `path`. The output is verified and appears atomically.
 
         Args:
@@ -1086,7 +1091,7 @@ class Cache:
         no_wait: bool = False,
         timeout_s: float | None = None,
         progress: ProgressCallback | None = None,
-    ) -> PushResult:
+    ) -> PushResult | FolderPushResult:
         """Copy an entry to selected nodes to warm their caches.
 
         Args:

@@ -37,6 +37,7 @@ from gossipcache.client.transport.caller_errors import convert_os_error, mark_er
 from gossipcache.errors import Conflict, UsageError
 from gossipcache.files.reserved_names import is_reserved_name
 from gossipcache.files.scratch import register_scratch
+from gossipcache.model.folder_results import FolderExportResult
 from gossipcache.model.results import (
     ChangeAction,
     DownloadSource,
@@ -59,7 +60,7 @@ def export_folder(
     on_progress: ProgressCallback | None = None,
     *,
     is_staged: bool = False,
-) -> ExportResult:
+) -> FolderExportResult:
     """Write the entries of `folder` below `request.path`. Raises the errors of `export`.
 
     With `is_staged`, no reader sees the output before it is complete. An interrupt aborts `client`.
@@ -118,7 +119,7 @@ class _FolderUpdate:
         self._root = request.path
         self._results: dict[Member, ExportResult] = {}
 
-    def run(self) -> ExportResult:
+    def run(self) -> FolderExportResult:
         request, members = self._request, self._layout.members
         self._check_root()
         new_directories = [path for path in self._layout.directories if not self._has_dir(path)]
@@ -226,7 +227,7 @@ class _FolderUpdate:
             create_parents=request.dry_run,
         )
 
-    def _sum_results(self, new_directories: Sequence[str]) -> ExportResult:
+    def _sum_results(self, new_directories: Sequence[str]) -> FolderExportResult:
         request, results = self._request, list(self._results.values())
         empty = set(new_directories).difference(self._layout.parents)
         empty.difference_update(member.path for member in self._results)
@@ -234,12 +235,11 @@ class _FolderUpdate:
         changes += self._iter_changes()
         warnings = [warning for result in results for warning in result.warnings]
         methods = {result.method for result in results}
-        return ExportResult(
+        return FolderExportResult(
             path=str(self._root),
             size=sum(result.size for result in results),
             seconds=0,
             resumed_bytes=sum(result.resumed_bytes for result in results),
-            digest="",
             sources=_sum_sources(results),
             warnings=tuple(dict.fromkeys([*warnings, *self._warn_about_leftovers()])),
             method=next((method for method in ("link", "reflink") if method in methods), "copy"),

@@ -9,7 +9,8 @@ from msgspec.structs import replace
 from gossipcache.client.commands.batches import pack_batches
 from gossipcache.client.commands.folder_listing import Folder
 from gossipcache.client.transport.api import ControlClient
-from gossipcache.model.results import Progress, ProgressCallback, PushedCopy, PushResult
+from gossipcache.model.folder_results import FolderPushResult
+from gossipcache.model.results import Progress, ProgressCallback, PushedCopy
 from gossipcache.requests import BatchPushRequest, PushRequest
 
 
@@ -18,7 +19,7 @@ def push_folder(
     folder: Folder,
     request: PushRequest,
     on_progress: ProgressCallback | None = None,
-) -> PushResult:
+) -> FolderPushResult:
     """Push a batch at a time. A node that misses a file is `missing`, and gets no further batch.
 
     A full node evicts the first files to take the last, so every batch is checked at the end.
@@ -53,11 +54,10 @@ def push_folder(
         targets = tuple(copy.node for copy in result.copies if copy.state != "missing")
         if not targets:
             break
-    return PushResult(
+    return FolderPushResult(
         name=folder.task.cid,
         tag=folder.task.tag,
         size=folder.size,
-        digest="",
         seconds=time.monotonic() - started,
         copies=tuple(copies.values()),
         warnings=tuple(warnings),
