@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from gossipcache.errors import Conflict, EntryNotFound, GossipcacheError, QuorumLost
 from gossipcache.gateway.objects import ObjectStore, check_name
-from gossipcache.model.results import BatchItemResult, ClusterEntry
+from gossipcache.model.results import ClusterEntry
 from gossipcache.model.write_order import describe_entry, plan_stages
 from gossipcache.requests import (
     DELETE_TIMEOUT_S,
@@ -43,13 +43,8 @@ async def copy_folder(
     for copy in copies.values():
         check_name(copy.to_name)
     await _check_available(objects, entries)
-    outcomes: list[BatchItemResult] = []
     for batch in _pack_stages(plan_stages(entries, describe_entry)):
-        outcomes.clear()
-        await objects.node.copy_many(
-            [copies[entry] for entry in batch], lambda _, outcome: outcomes.append(outcome)
-        )
-        for outcome in outcomes:
+        for outcome in await objects.node.copy_many([copies[entry] for entry in batch]):
             if isinstance(outcome, GossipcacheError):
                 raise outcome
     if request.move:

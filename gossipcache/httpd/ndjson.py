@@ -7,7 +7,7 @@ import msgspec
 import trio
 
 from gossipcache.errors import GossipcacheError
-from gossipcache.model.results import BatchItemResult, Progress, ProgressCallback
+from gossipcache.model.results import Progress, ProgressCallback
 
 NDJSON_HEADER = ("content-type", "application/x-ndjson")
 PROGRESS_INTERVAL_S = 0.1
@@ -56,49 +56,6 @@ class ProgressWriter:
                 return
             with trio.move_on_after(PROGRESS_INTERVAL_S):
                 await self._finished.wait()
-
-
-class BatchResultWriter:
-    """A writer that sends each batch entry's result as an NDJSON line, coalescing writes."""
-
-    def __init__(self, write: Callable[[bytes], Awaitable[None]]) -> None:
-        self._write = write
-        self._pending: list[bytes] = []
-        self._wakeup = trio.Event()
-        self.count = 0
-        self.failed = 0
-
-    def report(self, index: int, outcome: BatchItemResult) -> None:
-        """Queue the result or error of the entry at `index`."""
-        self.count += 1
-        if isinstance(outcome, GossipcacheError):
-            self.failed += 1
-            self._pending.append(encode_entry_error(index, outcome))
-        else:
-            self._pending.append(encode_line({"entry": index, "result": outcome}))
-        self._wakeup.set()
-
-    async def run(
-        self, operation: Callable[[Callable[[int, BatchItemResult], None]], Awaitable[None]]
-    ) -> None:
-        """Run `operation`, writing each reported outcome."""
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._write_lines)
-            await operation(self.report)
-            nursery.cancel_scope.cancel()
-        await self.flush()
-
-    async def _write_lines(self) -> None:
-        while True:
-            await self._wakeup.wait()
-            self._wakeup = trio.Event()
-            with trio.CancelScope(shield=True):
-                await self.flush()
-
-    async def flush(self) -> None:
-        """Write the outcomes that are queued."""
-        ready, self._pending = self._pending, []
-        await self._write(b"".join(ready))
 
 
 def encode_line(value: object) -> bytes:

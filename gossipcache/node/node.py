@@ -221,18 +221,15 @@ class Node:
         warning = await self.services.health.probe_for_reachability_warning()
         return replace(result, warnings=(*result.warnings, warning)) if warning else result
 
-    async def import_files(
-        self,
-        requests: Sequence[ImportRequest],
-        on_outcome: Callable[[int, BatchItemResult], None],
-        contents: Sequence[bytes],
-    ) -> None:
-        """Import a batch of small files, calling `on_outcome(index, result)` for each one."""
+    async def import_many(
+        self, requests: Sequence[ImportRequest], contents: Sequence[bytes]
+    ) -> list[ImportResult | GossipcacheError]:
+        """Import a batch of small files, and return the outcome of each."""
         started_at = trio.current_time()
         outcomes = await self.services.importer.import_files(requests, contents)
-        for number, outcome in enumerate(outcomes):
+        for outcome in outcomes:
             record_command_metrics(self.metrics, "import", started_at, outcome)
-            on_outcome(number, self.name_offline_machines(outcome))
+        return [self.name_offline_machines(outcome) for outcome in outcomes]
 
     async def copy(self, request: CopyRequest) -> ImportResult:
         """Publish existing content under another name, without transferring it."""
@@ -240,14 +237,15 @@ class Node:
             return await self.services.copier.copy(request)
 
     async def copy_many(
-        self, requests: Sequence[CopyRequest], on_outcome: Callable[[int, BatchItemResult], None]
-    ) -> None:
-        """Run a batch of copies, calling `on_outcome(index, result)` for each one."""
+        self, requests: Sequence[CopyRequest]
+    ) -> list[ImportResult | GossipcacheError]:
+        """Run a batch of copies, and return the outcome of each."""
         started_at = trio.current_time()
-        for index, outcome in enumerate(await self.services.copier.copy_many(requests)):
-            command = "move" if requests[index].move else "copy"
+        outcomes = await self.services.copier.copy_many(requests)
+        for request, outcome in zip(requests, outcomes, strict=True):
+            command = "move" if request.move else "copy"
             record_command_metrics(self.metrics, command, started_at, outcome)
-            on_outcome(index, self.name_offline_machines(outcome))
+        return [self.name_offline_machines(outcome) for outcome in outcomes]
 
     async def delete(self, request: DeleteRequest, *, or_mirrored: bool = False) -> DeleteResult:
         """Delete a task, or only this node's copy and the pin that would download it again.

@@ -1,13 +1,13 @@
 """The handlers that take content from the client."""
 
 from contextlib import AsyncExitStack, aclosing
-from functools import partial
 
 from msgspec.structs import replace
 
 from gossipcache import requests
 from gossipcache.daemon.handlers.call import ApiCall
 from gossipcache.daemon.handlers.progress_stream import (
+    finish_with_outcomes,
     finish_with_result,
     run_with_progress_stream,
     stream_operation,
@@ -21,7 +21,7 @@ from gossipcache.daemon.handlers.request_body import (
 )
 from gossipcache.errors import UsageError
 from gossipcache.httpd.exchange import JSON_HEADER, parse_uint
-from gossipcache.httpd.ndjson import NDJSON_HEADER, BatchResultWriter
+from gossipcache.httpd.ndjson import NDJSON_HEADER
 from gossipcache.model import results
 from gossipcache.model.results import ProgressCallback
 from gossipcache.node.commands.import_ import StreamWithFiles
@@ -97,6 +97,4 @@ async def import_batch(call: ApiCall, _request: requests.BatchImportRequest) -> 
         imports.append(requests.ImportRequest.from_parameters(values))
         contents.append(body[line_end:offset])
     await exchange.start_response(200, [NDJSON_HEADER], is_ndjson=True)
-    writer = BatchResultWriter(exchange.write)
-    await writer.run(partial(call.node.import_files, imports, contents=contents))
-    await finish_with_result(exchange, {"entries": writer.count, "failed": writer.failed})
+    await finish_with_outcomes(exchange, await call.node.import_many(imports, contents))

@@ -1,11 +1,12 @@
 """Respond in NDJSON: `progress` lines, then one `result` or `error` line."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 from gossipcache.daemon.handlers.call import ApiCall
+from gossipcache.errors import GossipcacheError
 from gossipcache.httpd.exchange import Exchange
-from gossipcache.httpd.ndjson import NDJSON_HEADER, ProgressWriter, encode_line
-from gossipcache.model.results import ProgressCallback
+from gossipcache.httpd.ndjson import NDJSON_HEADER, ProgressWriter, encode_entry_error, encode_line
+from gossipcache.model.results import BatchItemResult, ProgressCallback
 
 
 async def stream_operation(
@@ -27,3 +28,16 @@ async def run_with_progress_stream[T](
 async def finish_with_result(exchange: Exchange, result: object) -> None:
     """Finish an NDJSON response with a `result` line."""
     await exchange.finish(encode_line({"result": result}))
+
+
+async def finish_with_outcomes(exchange: Exchange, outcomes: Sequence[BatchItemResult]) -> None:
+    """Finish the response to a batch with a line for each entry, and one with their counts."""
+    lines, failed = [], 0
+    for index, outcome in enumerate(outcomes):
+        if isinstance(outcome, GossipcacheError):
+            failed += 1
+            lines.append(encode_entry_error(index, outcome))
+        else:
+            lines.append(encode_line({"entry": index, "result": outcome}))
+    lines.append(encode_line({"result": {"entries": len(outcomes), "failed": failed}}))
+    await exchange.finish(b"".join(lines))

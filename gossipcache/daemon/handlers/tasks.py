@@ -8,10 +8,10 @@ from msgspec.structs import replace
 
 from gossipcache import requests
 from gossipcache.daemon.handlers.call import ApiCall
-from gossipcache.daemon.handlers.progress_stream import finish_with_result, stream_operation
+from gossipcache.daemon.handlers.progress_stream import finish_with_outcomes, stream_operation
 from gossipcache.daemon.handlers.request_body import read_batch_requests
 from gossipcache.errors import UsageError
-from gossipcache.httpd.ndjson import NDJSON_HEADER, BatchResultWriter, encode_line
+from gossipcache.httpd.ndjson import NDJSON_HEADER, encode_line
 from gossipcache.model import results
 from gossipcache.model.ids import is_listed
 from gossipcache.model.results import ProgressCallback
@@ -87,9 +87,7 @@ async def copy_batch(call: ApiCall, _request: requests.BatchCopyRequest) -> None
     exchange = call.exchange
     copies = await read_batch_requests(exchange, requests.CopyRequest)
     await exchange.start_response(200, [NDJSON_HEADER], is_ndjson=True)
-    writer = BatchResultWriter(exchange.write)
-    await writer.run(partial(call.node.copy_many, copies))
-    await finish_with_result(exchange, {"entries": writer.count, "failed": writer.failed})
+    await finish_with_outcomes(exchange, await call.node.copy_many(copies))
 
 
 async def delete_batch(call: ApiCall, request: requests.BatchDeleteRequest) -> None:
@@ -102,11 +100,7 @@ async def delete_batch(call: ApiCall, request: requests.BatchDeleteRequest) -> N
     # The response starts only afterwards, because its headers have the warnings.
     outcomes = await call.node.delete_many(deletions, request.timeout_s)
     await exchange.start_response(200, [NDJSON_HEADER], is_ndjson=True)
-    writer = BatchResultWriter(exchange.write)
-    for index, outcome in enumerate(outcomes):
-        writer.report(index, outcome)
-    await writer.flush()
-    await finish_with_result(exchange, {"entries": writer.count, "failed": writer.failed})
+    await finish_with_outcomes(exchange, outcomes)
 
 
 async def push_task(
