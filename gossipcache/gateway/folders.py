@@ -87,8 +87,9 @@ async def _check_available(objects: ObjectStore, entries: Sequence[ClusterEntry]
     nodes = sorted({holder.node for entry in entries for holder in entry.holders})
     probe = await objects.node.services.inspector.probe_members(nodes)
     for entry in entries:
-        if entry.size and all(holder.node in probe.unreachable for holder in entry.holders):
-            await objects.node.stat(TaskQuery(entry.name))  # It knows of any further holder.
+        if not probe.count_copies(entry):
+            # The listing may predate an announcement. This waits for one, or explains the loss.
+            await objects.node.stat(TaskQuery(entry.name))
 
 
 def _pack_stages(stages: Sequence[Sequence[ClusterEntry]]) -> list[tuple[ClusterEntry, ...]]:

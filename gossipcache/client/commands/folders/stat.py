@@ -4,17 +4,12 @@ import math
 from collections.abc import Sequence
 
 from gossipcache.client.checkouts.cache import look_up_tasks
-from gossipcache.client.commands.folder_listing import (
-    Folder,
-    list_folder,
-    omit_unreachable,
-    probe_holders,
-)
+from gossipcache.client.commands.folder_listing import Folder, list_folder, probe_holders
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.client.transport.deadline import Deadline
 from gossipcache.errors import EntryNotFound, FolderUnavailable
 from gossipcache.model.hints import format_command
-from gossipcache.model.results import ClusterEntry, HolderProbe
+from gossipcache.model.results import ClusterEntry
 from gossipcache.model.units import format_count, format_truncated_list
 from gossipcache.requests import StatRequest, TaskQuery
 lazy from gossipcache.model.folder_results import FolderStatResult
@@ -46,7 +41,7 @@ def stat_folder(client: ControlClient, folder: Folder, request: StatRequest) -> 
         folder = list_folder(client, folder.task)
         if not folder.entries:
             raise EntryNotFound(f"cannot find {folder.task.display_name}: it was deleted")
-    copies = {entry: _count_reachable_copies(entry, probe) for entry in folder.files}
+    copies = {entry: probe.count_copies(entry) for entry in folder.files}
     result = _describe(folder, copies)
     if result.unavailable:
         raise _make_unavailable_error(result)
@@ -57,7 +52,7 @@ def check_available(client: ControlClient, entries: Sequence[ClusterEntry]) -> N
     """Raise `NodeUnreachable` unless each of the listed `entries` has a reachable copy."""
     probe = probe_holders(client, entries)
     for entry in entries:
-        if not _count_reachable_copies(entry, probe):
+        if not probe.count_copies(entry):
             # The listing may predate an announcement. This waits for one, or explains the loss.
             client.send(StatRequest(TaskQuery(entry.name, entry.tag)))
 
@@ -72,13 +67,6 @@ def check_cached(client: ControlClient, folder: Folder) -> None:
             f" {format_truncated_list(missing)}",
             "omit `local` to use the other nodes too",
         )
-
-
-def _count_reachable_copies(entry: ClusterEntry, probe: HolderProbe) -> int:
-    count = omit_unreachable(entry, probe).copies
-    if entry.kind == "file" and not entry.size:  # Its record is all that a reader needs.
-        return max(count, 1)
-    return count
 
 
 def _describe(folder: Folder, copies: dict[ClusterEntry, int]) -> FolderStatResult:
