@@ -103,10 +103,15 @@ def run_deletion(
 
 
 def delete_entries(
-    client: ControlClient, plan: PrefixDeleteResult, checkouts: CheckoutCache, *, is_strict: bool
+    client: ControlClient,
+    plan: PrefixDeleteResult,
+    checkouts: CheckoutCache,
+    timeout_s: float = DELETE_TIMEOUT_S,
+    *,
+    is_strict: bool = False,
 ) -> PrefixDeleteResult:
     """Like `run_deletion`, but raise the summary of the failures."""
-    result, error = run_deletion(client, plan, checkouts, is_strict=is_strict)
+    result, error = run_deletion(client, plan, checkouts, timeout_s, is_strict=is_strict)
     if error is not None:
         raise error
     return result

@@ -37,7 +37,7 @@ from gossipcache.client.commands.name_lookup import (
     look_up_name,
 )
 from gossipcache.client.commands.once import UNLIMITED_SLOTS, get_or_create, move_output
-from gossipcache.client.commands.prefix_delete import plan_deletion, run_deletion
+from gossipcache.client.commands.prefix_delete import delete_entries, plan_deletion
 from gossipcache.client.library.arguments import (
     AnyContent,
     AnyPath,
@@ -1239,11 +1239,7 @@ class Cache:
         plan = plan_deletion(client, prefix, keep_last)
         if dry_run:
             return plan
-        checkouts = self._open_checkouts()
-        result, error = run_deletion(client, plan, checkouts, timeout_s or DELETE_TIMEOUT_S)
-        if error is not None:
-            raise error
-        return result
+        return delete_entries(client, plan, self._open_checkouts(), timeout_s or DELETE_TIMEOUT_S)
 
     def pin(
         self,

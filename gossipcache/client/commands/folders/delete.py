@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from gossipcache.client.checkouts.cache import CheckoutCache
 from gossipcache.client.commands.batches import run_until_failure
 from gossipcache.client.commands.folder_listing import Folder
-from gossipcache.client.commands.prefix_delete import run_deletion
+from gossipcache.client.commands.prefix_delete import delete_entries
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import EntryNotFound, PartialFailure
 from gossipcache.model.results import ClusterEntry, PrefixDeleteResult
@@ -23,9 +23,7 @@ def delete_folder(
         return _delete_local_copies(client, folder, request, checkouts)
     oldest_first = tuple(sorted(folder.entries, key=lambda entry: entry.last_change))
     plan = PrefixDeleteResult(oldest_first, (), dry_run=True, degraded=folder.is_degraded)
-    result, error = run_deletion(client, plan, checkouts, request.timeout_s)
-    if error is not None:
-        raise error
+    result = delete_entries(client, plan, checkouts, request.timeout_s)
     if result.kept:
         names = format_truncated_list([entry.name for entry in result.kept])
         raise PartialFailure(
