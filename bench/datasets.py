@@ -1,6 +1,7 @@
 """Time the commands on a folder of many files, and a loader on a dataset that no machine can hold.
 
 Four nodes run on loopback. The part `epochs` needs PyTorch, which `make weights` installs.
+The part `fsspec` compares its CPU time with the library's, on one node so that no peer dilutes it.
 """
 
 import os
@@ -8,16 +9,21 @@ import re
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from statistics import mean, median
 
+lazy import fsspec
+
 from bench.measure import MIB
+from bench.nodes import NodeProcess, run_node
 from bench.report import BenchmarkParams, Figure, Report
+from gossipcache import Cache
 from gossipcache.testing import LocalNode, cluster
 
-PARTS = ("commands", "epochs")
+PARTS = ("commands", "fsspec", "epochs")
 NODE_COUNT = 4
 FILE_COUNTS = (10, 10_000)
 SMALL_FILE_BYTES = 4000
@@ -25,6 +31,9 @@ QUOTA_BYTES = 64 * MIB
 QUOTAS_PER_DATASET = 3
 SAMPLE_BYTES = 100_000
 MAX_IMBALANCE = 1.25
+MAX_FSSPEC_CPU_RATIO = 1.5
+MIN_FILES_PER_RUN = 100
+"""A smaller folder is repeated, because one call on it takes only milliseconds."""
 LOADER = Path(__file__).parents[1] / "docs/examples/loader.py"
 
 
@@ -35,6 +44,9 @@ def measure_datasets(job: BenchmarkParams) -> Report:
     if "commands" in parts:
         for count in FILE_COUNTS:
             figures += _measure_commands(job, count)
+    if "fsspec" in parts:
+        for count in FILE_COUNTS:
+            figures += _compare_fsspec(job, count)
     if "epochs" in parts:
         count = QUOTAS_PER_DATASET * QUOTA_BYTES // SAMPLE_BYTES
         source = _write_files(job.directory / "samples", count, SAMPLE_BYTES)
@@ -83,6 +95,59 @@ def _time_command(node: LocalNode, *arguments: str | Path) -> float:
     started_at = time.monotonic()
     subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
     return time.monotonic() - started_at
+
+
+def _compare_fsspec(job: BenchmarkParams, count: int) -> Iterator[Figure]:
+    """Compare the median CPU times. Each run has new content, and the first only warms up."""
+    times: dict[str, dict[str, list[float]]] = {}
+    with run_node(job.directory / f"node-{count}", "127.0.0.1:0") as node:
+        for run in range(1 + job.runs * max(1, MIN_FILES_PER_RUN // count)):
+            for interface in ("library", "fsspec"):
+                name = f"{interface}-{count}-{run}"
+                source = _write_files(job.directory / name, count, SMALL_FILE_BYTES)
+                for verb, call in _bind_operations(node.home, source)[interface].items():
+                    seconds = _measure_cpu_s(node, call)
+                    job.log(f"{count:6} files  {verb:<4} {interface:<7} {seconds:.3f} s of CPU")
+                    times.setdefault(verb, {}).setdefault(interface, []).append(seconds)
+    for verb, runs in times.items():
+        ratio = median(runs["fsspec"][1:]) / median(runs["library"][1:])
+        name = f"{count:,} files: CPU of fsspec's {verb}"
+        yield Figure(name, ratio, "times the library's", at_most=MAX_FSSPEC_CPU_RATIO)
+
+
+def _bind_operations(home: Path, source: Path) -> dict[str, dict[str, Callable[[], object]]]:
+    """Return the calls of each interface, in an order in which they can run."""
+    cache = Cache(home, start=False)
+    files = fsspec.filesystem("gossipcache", home=str(home), start=False)
+    first, copied, moved = (f"{source.name}/{step}" for step in ("first", "copied", "moved"))
+    output = f"{source}-output"
+
+    def import_files() -> object:
+        return cache.import_files((path, f"{first}/{path.name}") for path in source.iterdir())
+
+    return {
+        "library": {
+            "put": import_files,
+            "get": partial(cache.export, f"{first}/", output),
+            "copy": partial(cache.copy, f"{first}/", f"{copied}/"),
+            "mv": partial(cache.move, f"{copied}/", f"{moved}/"),
+            "rm": partial(cache.delete, f"{moved}/"),
+        },
+        "fsspec": {
+            "put": partial(files.put, str(source), first, recursive=True),
+            "get": partial(files.get, first, output, recursive=True),
+            "copy": partial(files.copy, first, copied, recursive=True),
+            "mv": partial(files.mv, copied, moved, recursive=True),
+            "rm": partial(files.rm, moved, recursive=True),
+        },
+    }
+
+
+def _measure_cpu_s(node: NodeProcess, call: Callable[[], object]) -> float:
+    """Return the CPU time that this process and the node spend during `call`."""
+    before_s = time.process_time() + node.process.exact_cpu_time_s()
+    call()
+    return time.process_time() + node.process.exact_cpu_time_s() - before_s
 
 
 def _measure_epochs(source: Path, count: int, interface: str) -> Iterator[Figure]:
