@@ -16,6 +16,7 @@ from fsspec.implementations.cached import WholeFileCacheFileSystem
 from fsspec.implementations.local import LocalFileSystem
 from fsspec.tests import abstract
 
+from gossipcache.client.fsspec import gets
 from gossipcache.client.fsspec.filesystem import CacheFileSystem
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import (
@@ -851,9 +852,9 @@ def test_read_of_several_files_raises_when_their_directory_is_replaced(
         return result
 
     publish("old")
-    step = "get_file" if method == "get" else "_read_many"
-    read_file = getattr(files, step)
-    monkeypatch.setattr(files, step, read_and_replace)
+    step = (gets, "export_small_files") if method == "get" else (files, "_read_many")
+    read_file = getattr(*step)
+    monkeypatch.setattr(*step, read_and_replace)
     targets = [str(tmp_path / "out")] if method == "get" else []
     read = partial(getattr(files, method), "set/*", *targets)
     with pytest.raises(Conflict):

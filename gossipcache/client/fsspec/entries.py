@@ -25,6 +25,8 @@ class ListedEntries:
 
     def list_below(self, name: str, tag: str) -> list[ClusterEntry]:
         """Return the entries of the folder `name`, including its marker."""
+        if not name:
+            return [entry for entry in self.entries if entry.tag == tag]
         return self._select(f"{name}/", name + _AFTER_SLASH, tag)
 
     def _select(self, start: str, stop: str, tag: str) -> list[ClusterEntry]:

@@ -5,9 +5,9 @@ from typing import Any
 
 from fsspec.spec import AbstractFileSystem
 
-from gossipcache.client.fsspec.listing import FileInfo, StrictFileSystem
 from gossipcache.client.fsspec.paths import (
     TAG_PATTERN,
+    FileInfo,
     join_tag,
     move_slash_behind_tag,
     spell_match,
@@ -15,7 +15,9 @@ from gossipcache.client.fsspec.paths import (
 )
 
 
-def match_pattern(files: StrictFileSystem, path: str, maxdepth: int | None, **options: Any) -> Any:
+def match_pattern(
+    files: AbstractFileSystem, path: str, maxdepth: int | None, **options: Any
+) -> Any:
     """Return the result of fsspec's `glob`."""
     _, tag = split_tag(path)
     pattern = re.sub(TAG_PATTERN, "", move_slash_behind_tag(path))
@@ -37,7 +39,7 @@ class _GlobView(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no type
 
     cachable = False
 
-    def __init__(self, files: StrictFileSystem, tag: str, *, merges_slashes: bool) -> None:
+    def __init__(self, files: AbstractFileSystem, tag: str, *, merges_slashes: bool) -> None:
         super().__init__()
         self._files = files
         self._tag = tag

@@ -5,6 +5,7 @@ child `/b` of `out`.
 """
 
 import errno
+import os
 import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -16,16 +17,24 @@ from fsspec.spec import AbstractFileSystem
 from fsspec.utils import tokenize
 from msgspec.structs import replace
 
+from gossipcache.client.commands.folder_listing import require_complete
 from gossipcache.client.fsspec.errors import translate_errors
-from gossipcache.client.fsspec.mixed_reads import ParquetFooters, note_version
-from gossipcache.client.fsspec.paths import TAG_MARK_PATTERN, refuse_tag, split_tag
+from gossipcache.client.fsspec.globs import match_pattern
+from gossipcache.client.fsspec.mixed_reads import ParquetFooters, note_directory, note_version
+from gossipcache.client.fsspec.paths import (
+    TAG_MARK_PATTERN,
+    FileInfo,
+    ParentPath,
+    join_tag,
+    refuse_tag,
+    split_tag,
+)
+from gossipcache.client.library.cache import Cache
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.model.results import ClusterEntry, ListedPath, PathPage, StatResult
-from gossipcache.requests import MAX_LISTING_DEPTH, ListPathsRequest
+from gossipcache.requests import MAX_LISTING_DEPTH, ListPathsRequest, StatRequest, TaskQuery
 from gossipcache.system.paths import make_os_error
 
-FileInfo = dict[str, Any]
-"""What fsspec's `info` returns: at least a `name`, a `size` and a `type`."""
 _COMPONENT_PATTERN = re.compile("/*[^/]+")
 
 
@@ -46,13 +55,77 @@ def build_prefix_info(path: str) -> FileInfo:
 class StrictFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no types
     """A file system for which only `FileNotFoundError` means that a path is absent."""
 
-    _footers: ParquetFooters
+    protocol = "gossipcache"
+    root_marker = ""
+
+    def __init__(self, cache: Cache, footers: ParquetFooters, **options: Any) -> None:
+        super().__init__(**options)
+        self._cache, self._footers = cache, footers
 
     def _connect(self) -> ControlClient:
-        raise NotImplementedError
+        return self._cache._start_call(None)
 
-    def _stat(self, name: str, tag: str) -> StatResult:
-        raise NotImplementedError
+    def _connect_alone(self) -> ControlClient:
+        """Return a client for a command that aborts it when it is interrupted."""
+        return self._cache._clone()._start_call(None)
+
+    @classmethod
+    def _strip_protocol(cls, path: Any) -> Any:
+        """Strip leading slashes too, because some libraries add one."""
+        stripped = super()._strip_protocol(path)
+        return stripped.lstrip("/") if isinstance(stripped, str) else stripped
+
+    @classmethod
+    def _parent(cls, path: str) -> str:
+        name, tag = split_tag(cls._strip_protocol(path))
+        return ParentPath(join_tag(name.rpartition("/")[0], tag))
+
+    def _split(self, path: str) -> tuple[str, str]:
+        return split_tag(self._strip_protocol(path))
+
+    def info(self, path: str, **options: Any) -> FileInfo:
+        """Return the size, type, digest, ETag and mtime of `path`, or raise `FileNotFoundError`."""
+        refuse_tag(options)
+        path = self._strip_protocol(path)
+        name, tag = split_tag(path)
+        try:
+            task = self._look_up(name, tag)
+        except FileNotFoundError:
+            if name and not self._has_tasks_under(name, tag):
+                raise
+            return build_prefix_info(path)
+        self._footers.note_info(task)
+        return build_info(path, task)
+
+    def isfile(self, path: str) -> bool:
+        """Return whether `path` is a file, or raise if we cannot find out."""
+        with suppress(FileNotFoundError):
+            return self._look_up(*self._split(path)).kind != "tree"
+        return False
+
+    def _look_up(self, name: str, tag: str) -> StatResult:
+        return self._stat(name, tag, holders=False)
+
+    def _stat(self, name: str, tag: str, *, holders: bool = True) -> StatResult:
+        """Describe an entry or a path inside one, or raise `FileNotFoundError`.
+
+        With `holders`, raise `NodeUnreachable` unless one of them responds.
+        """
+        if not name:
+            raise make_os_error(errno.ENOENT, name)
+        with translate_errors(join_tag(name, tag)):
+            found = self._connect().send(StatRequest(TaskQuery(name, tag), holders=holders))
+        note_directory(found, tag)
+        return found
+
+    def _has_tasks_under(self, name: str, tag: str) -> bool:
+        """Return whether any name starts with `name/`, without listing the others."""
+        prefix = f"{name}/"
+        for page in self._connect().iter_cluster_task_pages(prefix):
+            if any(task.tag == tag for task in page.entries):
+                return True
+            require_complete(page, prefix)
+        return False
 
     def ls(self, path: str, detail: bool = True, **options: Any) -> list[Any]:
         """List the children of `path`, which is a directory entry or a prefix of names.
@@ -64,20 +137,25 @@ class StrictFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has 
             OSError: EINVAL if no path can name a child, or ELOOP if `path` has a loop of symlinks.
         """
         refuse_tag(options)
-        infos = self._list_infos(self._strip_protocol(path), depth=1)
+        path = self._strip_protocol(path)
+        infos = self._list_infos(path, depth=1)
+        infos = [info for info in infos if (info["name"], info["type"]) != (path, "directory")]
         return infos if detail else [info["name"] for info in infos]
 
     def _list_infos(self, path: str, depth: int) -> list[FileInfo]:
-        """Describe what is below `path`, down to `depth` unless that is 0, sorted by name."""
+        """Describe `path` and what is below it, sorted by name. A `depth` of 0 has no limit."""
         base, tag = split_tag(path)
         parent, prefix = path and f"{path}/", base and f"{base}/"
         own = self._find_own_entry(base, tag)
-        infos: dict[tuple[str, str], FileInfo] = {}
-        if own is not None and own.kind != "tree":
-            infos["", "file"] = build_info(path, own)
         items = list(self._iter_paths(prefix, tag, depth))
-        if base and not (items or infos):
+        if base and not items and (own is None or own.kind == "tree"):
             raise make_os_error(errno.ENOENT if own is None else errno.ELOOP, path)
+        infos: dict[tuple[str, str], FileInfo] = {}
+        if path and (items or not base):
+            infos["", "directory"] = build_prefix_info(path)
+        if own is not None:
+            info = build_info(path, own)
+            infos["", info["type"]] = info
         for item in items:
             _check_nameable(item, path)
             child = item.path[len(prefix) :]
@@ -131,7 +209,7 @@ class StrictFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has 
             infos = self.find(path, maxdepth, withdirs, detail=True, **options)
             sizes = {name: info["size"] for name, info in infos.items()}
             return sum(sizes.values()) if total else sizes
-        name, tag = split_tag(self._strip_protocol(path))
+        name, tag = self._split(path)
         own = self._find_own_entry(name, tag)
         pages = self._iter_pages(ListPathsRequest(name and f"{name}/", tag, sums=True))
         return sum(page.size for page in pages) + (own.size if own and own.kind != "tree" else 0)
@@ -229,17 +307,36 @@ class StrictFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has 
             raise ValueError(f"invalid maxdepth: {maxdepth}")
         path = self._strip_protocol(path)
         found: dict[str, FileInfo] = {}
-        if withdirs and path:
-            with suppress(FileNotFoundError):
-                found[path] = self.info(path)
         ignored = () if options.get("on_error") == "raise" else (FileNotFoundError,)
         with suppress(*ignored):
             infos = self._list_infos(path, min(maxdepth or 0, MAX_LISTING_DEPTH))
-            found |= {info["name"]: info for info in infos if withdirs or info["type"] == "file"}
+            found = {info["name"]: info for info in infos if withdirs or info["type"] == "file"}
         if prefix:
             start = f"{path}/{prefix}" if path else prefix
             found = {name: info for name, info in found.items() if name.startswith(start)}
         return dict(sorted(found.items())) if detail else sorted(found)
+
+    def expand_path(
+        self, path: Any, recursive: bool = False, maxdepth: int | None = None, **options: Any
+    ) -> list[str]:
+        """Expand globs and directories. See `is_pattern` for which paths are globs."""
+        items = [path] if isinstance(path, str | os.PathLike) else path
+        paths = [self._strip_protocol(item) for item in items]
+        literals = {item for item in paths if has_magic(item) and not self.is_pattern(item)}
+        expanded = {self.info(item)["name"] for item in literals}
+        if recursive:
+            for item in literals:
+                expanded |= set(self.find(item, maxdepth=maxdepth, withdirs=True))
+        others = [item for item in paths if item not in literals]
+        if others:
+            expanded |= set(super().expand_path(others, recursive, maxdepth, **options))
+        # A tag can stand after any component, so one file may have several spellings.
+        spellings = {split_tag(path): path for path in sorted(expanded)}
+        return [spellings[key] for key in sorted(spellings)]
+
+    def glob(self, path: str, maxdepth: int | None = None, **options: Any) -> Any:
+        """Return the paths that match the pattern `path`, among the names that have its tag."""
+        return match_pattern(self, path, maxdepth, **options)
 
 
 def _describe_path(name: str, kind: str, item: ListedPath, *, is_own: bool) -> FileInfo:

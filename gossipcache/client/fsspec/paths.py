@@ -1,5 +1,6 @@
 """The paths of the fsspec file system, which carry a tag as in `NAME?tag=TAG/MEMBER`."""
 
+import errno
 import posixpath
 import re
 from collections.abc import Mapping
@@ -12,6 +13,18 @@ from gossipcache.model.ids import check_not_folder_name, normalize_cid
 TAG_MARK_PATTERN = r"\?tag(?:=|%3D)"
 TAG_PATTERN = rf"{TAG_MARK_PATTERN}[^/]*"
 TAG_HINT = "put a tag into the path, as in gossipcache://NAME?tag=v1"
+FileInfo = dict[str, Any]
+"""What fsspec's `info` returns: at least a `name`, a `size` and a `type`."""
+
+
+class ParentPath(str):
+    """The folder of a file that fsspec is about to write, which therefore needs no marker.
+
+    `fsspec.open` and mappers pass this to `makedirs` before each write. A marker would cost them
+    requests, appear beside the file in the other interfaces, and outlast it.
+    """
+
+    __slots__ = ()
 
 
 def refuse_tag(options: Mapping[str, object]) -> None:
@@ -23,6 +36,12 @@ def refuse_tag(options: Mapping[str, object]) -> None:
 def check_file_path(path: str) -> None:
     """Raise `UsageError` for a trailing slash. fsspec drops it, so a file would hide the folder."""
     check_not_folder_name(re.sub(TAG_PATTERN, "", str(path)))
+
+
+def check_not_root(verb: str, name: str, path: str) -> None:
+    """Raise `PermissionError` for an empty name, which is most likely an unset variable."""
+    if not name:
+        raise PermissionError(errno.EPERM, f"cannot {verb} the root directory", path)
 
 
 def move_slash_behind_tag(path: Any) -> Any:

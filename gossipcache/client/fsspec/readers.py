@@ -13,9 +13,8 @@ from fsspec.caching import BaseCache, MMapCache
 from fsspec.spec import AbstractBufferedFile, AbstractFileSystem
 
 from gossipcache.client.fsspec.errors import translate_errors
-from gossipcache.client.fsspec.listing import FileInfo
 from gossipcache.client.fsspec.mixed_reads import FooterCheckingReader, ParquetFooters
-from gossipcache.client.fsspec.paths import join_tag, split_tag
+from gossipcache.client.fsspec.paths import FileInfo, join_tag, split_tag
 from gossipcache.client.fsspec.shared_position import SharedPosition
 from gossipcache.client.library.file import READ_BUFFER_BYTES, EntryFile
 
