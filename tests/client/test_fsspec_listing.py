@@ -60,6 +60,21 @@ def test_find_costs_no_request_for_each_directory(
     assert len(requests) <= 2
 
 
+def test_isdir_lists_one_path_of_a_folder(
+    files: CacheFileSystem, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pages, list_page = [], lister.Lister.list_page
+
+    async def record(*arguments: Any) -> Any:
+        pages.append(await list_page(*arguments))
+        return pages[-1]
+
+    monkeypatch.setattr(lister.Lister, "list_page", record)
+    assert files.isdir("set?tag=v1")
+    assert not files.isdir("set?tag=v2")
+    assert [len(page.paths) for page in pages] == [1, 0]
+
+
 def test_get_delivers_linked_and_empty_directories(files: CacheFileSystem, tmp_path: Path) -> None:
     output = tmp_path / "output"
     files.get("set?tag=v1", str(output), recursive=True)

@@ -11,10 +11,10 @@ from typing import Any, NamedTuple
 
 from fsspec.utils import stringify_path
 
+from gossipcache.client.commands.entry_listing import list_entries
 from gossipcache.client.commands.export.fetching import get_scratch_directory
 from gossipcache.client.commands.folder_listing import is_marker
 from gossipcache.client.fsspec.deletes import delete_name
-from gossipcache.client.fsspec.entries import list_entries
 from gossipcache.client.fsspec.errors import (
     make_member_error,
     translate_errors,

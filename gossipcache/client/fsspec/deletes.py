@@ -9,8 +9,8 @@ from typing import Any
 
 from fsspec.utils import stringify_path
 
+from gossipcache.client.commands.entry_listing import list_entries
 from gossipcache.client.commands.prefix_delete import delete_entries
-from gossipcache.client.fsspec.entries import list_entries
 from gossipcache.client.fsspec.errors import make_member_error, translate_errors
 from gossipcache.client.fsspec.listing import StrictFileSystem
 from gossipcache.client.fsspec.paths import check_not_root, join_tag

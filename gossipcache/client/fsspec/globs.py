@@ -60,4 +60,4 @@ class _GlobView(AbstractFileSystem):  # type: ignore[misc]  # fsspec has no type
         return {**self._files.info(join_tag(path, self._tag), **options), "name": path}
 
     def exists(self, path: str, **options: Any) -> bool:
-        return self._files.exists(join_tag(path, self._tag), **options)
+        return bool(self._files.exists(join_tag(path, self._tag), **options))

@@ -17,7 +17,6 @@ from fsspec.spec import AbstractFileSystem
 from fsspec.utils import tokenize
 from msgspec.structs import replace
 
-from gossipcache.client.commands.folder_listing import require_complete
 from gossipcache.client.fsspec.errors import translate_errors
 from gossipcache.client.fsspec.globs import match_pattern
 from gossipcache.client.fsspec.mixed_reads import ParquetFooters, note_directory, note_version
@@ -91,7 +90,7 @@ class StrictFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has 
         try:
             task = self._look_up(name, tag)
         except FileNotFoundError:
-            if name and not self._has_tasks_under(name, tag):
+            if name and not self._has_children(name, tag):
                 raise
             return build_prefix_info(path)
         self._footers.note_info(task)
@@ -118,14 +117,10 @@ class StrictFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has 
         note_directory(found, tag)
         return found
 
-    def _has_tasks_under(self, name: str, tag: str) -> bool:
-        """Return whether any name starts with `name/`, without listing the others."""
-        prefix = f"{name}/"
-        for page in self._connect().iter_cluster_task_pages(prefix):
-            if any(task.tag == tag for task in page.entries):
-                return True
-            require_complete(page, prefix)
-        return False
+    def _has_children(self, name: str, tag: str) -> bool:
+        request = ListPathsRequest(f"{name}/", tag, depth=1, limit=1)
+        with translate_errors(join_tag(name, tag)):
+            return bool(self._connect().send(request).paths)
 
     def ls(self, path: str, detail: bool = True, **options: Any) -> list[Any]:
         """List the children of `path`, which is a directory entry or a prefix of names.

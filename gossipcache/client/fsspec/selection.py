@@ -7,8 +7,8 @@ from typing import Any, Literal, NamedTuple
 
 from fsspec.utils import other_paths, stringify_path
 
+from gossipcache.client.commands.entry_listing import ListedEntries, list_entries
 from gossipcache.client.fsspec.contents import ContentFileSystem
-from gossipcache.client.fsspec.entries import ListedEntries, list_entries
 from gossipcache.client.fsspec.errors import translate_errors
 from gossipcache.client.fsspec.listing import StrictFileSystem
 from gossipcache.client.fsspec.mixed_reads import note_version

@@ -167,11 +167,12 @@ class Lister:
             has_directories=True,
         )
         paths, cursor = [], None
+        limit = min(request.limit or PATHS_PER_PAGE, PATHS_PER_PAGE)
         async with aclosing(self.iter_paths(merge, request.directory_digest)) as items:
             async for item in items:
                 paths.append(item)
                 # A cursor is sent to the schedulers, so it must be valid UTF-8.
-                if len(paths) >= PATHS_PER_PAGE and is_encodable(item.path):
+                if len(paths) >= limit and is_encodable(item.path):
                     cursor = item.path, item.directory_digest
                     break
         size = sum(item.size for item in paths)

@@ -1,4 +1,8 @@
-"""Look up the entries of many paths with one listing, instead of a request for each."""
+"""Look up the entries of many paths with one listing, instead of a request for each.
+
+A copy or a deletion needs versions and holders, which a listing of paths lacks. That one also opens
+the imported directories, and so fails for one that has lost its holders and is to be deleted.
+"""
 
 from bisect import bisect_left
 from collections.abc import Iterable
