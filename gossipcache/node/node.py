@@ -193,6 +193,7 @@ class Node:
     list_cluster_tasks = _delegate_timed(
         "list", lambda services: services.inspector.list_cluster_tasks
     )
+    list_entries = _delegate_timed("list", lambda services: services.cluster_names.list_entries)
     resolve = _delegate(lambda services: services.resolver.resolve_for_later_read)
     open_reader = _delegate(lambda services: services.readers.open_reader)
 

@@ -21,7 +21,6 @@ from gossipcache.errors import (
     TimedOut,
     UsageError,
 )
-from gossipcache.model.results import ClusterTasks, NamedNode
 from tests.cli.conftest import RunCli
 from tests.embedded import EmbeddedDaemon
 from tests.folder_names import put_under_any_name
@@ -87,16 +86,21 @@ def test_stat_sums_up_the_entries_of_the_tag(run: RunCli, cache: Cache) -> None:
 
 
 def test_commands_refuse_listing_that_may_be_incomplete(
-    run: RunCli, monkeypatch: pytest.MonkeyPatch
+    run: RunCli, daemon: EmbeddedDaemon
 ) -> None:
-    list_all = ControlClient.list_cluster_tasks
-
-    def list_some(client: ControlClient, prefix: str) -> ClusterTasks:
-        return ClusterTasks(list_all(client, prefix).entries[:1], (NamedNode("00", "gone"),))
-
-    monkeypatch.setattr(ControlClient, "list_cluster_tasks", list_some)
+    daemon.report_silent_schedulers("gone")
     assert run("stat", "run/3/").code == run("export", "run/3/").code == TimedOut.exit_code
     assert not Path("3").exists()
+
+
+@pytest.mark.parametrize(("tag", "error"), [(None, UsageError), ("null", EntryNotFound)])
+def test_delete_spares_other_tags_when_tag_looks_missing(
+    cache: Cache, tag: Any, error: type[Exception]
+) -> None:
+    before = cache.list()
+    with pytest.raises(error):
+        cache.delete("run/3/", tag)
+    assert [item.entry_id for item in cache.list()] == [item.entry_id for item in before]
 
 
 def test_export_writes_folder_once(run: RunCli) -> None:

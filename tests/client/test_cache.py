@@ -12,6 +12,7 @@ import sys
 import warnings
 from array import array
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from ctypes import c_uint16
 from functools import partial
 from pathlib import Path
@@ -595,13 +596,33 @@ def test_batch_import_checks_if_digest(cache: Cache, tmp_path: Path) -> None:
 
 
 def test_list_names_schedulers_when_silent_for_one_page_only(
-    cache: Cache, monkeypatch: pytest.MonkeyPatch
+    daemon: EmbeddedDaemon, cache: Cache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     silent = tuple(NamedNode(name, name) for name in "cd")
-    pages = [ClusterTasks((), nodes) for nodes in ((), silent, ())]
-    monkeypatch.setattr(ControlClient, "iter_cluster_task_pages", lambda *_: iter(pages))
+    pages = {
+        None: ClusterTasks((), (), next=("a", "")),
+        ("a", ""): ClusterTasks((), silent, next=("b", "")),
+        ("b", ""): ClusterTasks((), ()),
+    }
+
+    async def list_page(_prefix: str, after: tuple[str, str] | None) -> ClusterTasks:
+        return pages[after]
+
+    monkeypatch.setattr(daemon.node.services.inspector, "list_cluster_tasks", list_page)
     with pytest.raises(TimedOut, match="c, d"):
         cache.list()
+    with closing(ControlClient(daemon.home)) as client:
+        assert client.list_cluster_tasks("").silent == silent
+
+
+def test_delete_prefix_deletes_nothing_when_listing_is_incomplete(
+    daemon: EmbeddedDaemon, cache: Cache
+) -> None:
+    cache.import_bytes(b"data", "incomplete/a")
+    daemon.report_silent_schedulers("c")
+    with pytest.raises(TimedOut):
+        cache.delete_prefix("incomplete/")
+    assert cache.exists("incomplete/a")
 
 
 def test_import_forwards_no_wait(daemon: EmbeddedDaemon, cache: Cache, tmp_path: Path) -> None:

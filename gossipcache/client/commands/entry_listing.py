@@ -9,7 +9,6 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from operator import attrgetter
 
-from gossipcache.client.commands.folder_listing import require_complete
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.model.results import ClusterEntry
 from gossipcache.requests import ListRequest
@@ -56,8 +55,8 @@ def list_entries(client: ControlClient, names: Iterable[str]) -> ListedEntries:
         while cursor[0] < stop:
             cursor = max(cursor, (_find_predecessor(start), ""))
             after_name = cursor[0] if cursor[0] and cursor[0] >= prefix else None
-            page = client.send(ListRequest(prefix, after_name, cursor[1], all=True))
-            entries += require_complete(page, prefix)
+            page = client.send(ListRequest(prefix, after_name, cursor[1], all=True, strict=True))
+            entries += page.entries
             is_degraded |= page.degraded
             if page.next is None:
                 return ListedEntries(tuple(entries), is_degraded)

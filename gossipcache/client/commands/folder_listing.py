@@ -7,9 +7,9 @@ from msgspec.structs import replace
 lazy from blake3 import blake3
 
 from gossipcache.client.transport.api import ControlClient
-from gossipcache.errors import QuorumLost, TimedOut, UsageError
-from gossipcache.model.results import ClusterEntry, ClusterTasks, HolderProbe
-from gossipcache.model.warnings import OFFLINE_CAUSE
+from gossipcache.errors import UsageError
+from gossipcache.model.ids import encode_task_name
+from gossipcache.model.results import ClusterEntry, HolderProbe
 from gossipcache.requests import ProbeRequest, TaskQuery
 
 
@@ -50,24 +50,13 @@ def is_marker(entry: ClusterEntry) -> bool:
     return entry.name.endswith("/") and entry.kind == "file" and not entry.size
 
 
-def require_complete(listing: ClusterTasks, prefix: str) -> tuple[ClusterEntry, ...]:
-    """Return the tasks under `prefix`, or raise `TimedOut` if a scheduler did not respond."""
-    if listing.silent:
-        names = ", ".join(node.name for node in listing.silent)
-        raise TimedOut(
-            f"cannot list {prefix!r}: no response from schedulers {names}",
-            "run 'gossipcache members' to check their state, then try again",
-        )
-    return listing.entries
-
-
 def list_folder(client: ControlClient, task: TaskQuery) -> Folder:
     """List the folder `task`, which may be empty. Raises `TimedOut` rather than miss an entry."""
-    listing = client.list_cluster_tasks(task.cid)
-    if listing.degraded and task.consistent:
-        raise QuorumLost(f"cannot list {task.cid!r}: {OFFLINE_CAUSE}")
-    entries = (entry for entry in require_complete(listing, task.cid) if entry.tag == task.tag)
-    return Folder(task, tuple(entries), listing.degraded)
+    encode_task_name(task.cid, task.tag)  # A tag of None would select every tag.
+    found = client.list_cluster_tasks(
+        task.cid, tag=task.tag, strict=True, consistent=task.consistent
+    )
+    return Folder(task, found.entries, found.degraded)
 
 
 def probe_holders(client: ControlClient, entries: Iterable[ClusterEntry]) -> HolderProbe:

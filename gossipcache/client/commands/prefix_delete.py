@@ -10,7 +10,6 @@ from gossipcache.client.commands.batches import (
     run_concurrently,
     run_remaining,
 )
-from gossipcache.client.commands.folder_listing import require_complete
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import (
     Conflict,
@@ -50,8 +49,8 @@ def plan_deletion(client: ControlClient, prefix: str, keep_last: int) -> PrefixD
         raise UsageError("invalid prefix: ''", "pass the start of the names to delete")
     if keep_last < 0:
         raise UsageError(f"invalid number of entries to keep: {keep_last}", "pass 0 or more")
-    listing = client.list_cluster_tasks(prefix)
-    tasks = sorted(require_complete(listing, prefix), key=lambda task: task.last_change)
+    listing = client.list_cluster_tasks(prefix, strict=True)
+    tasks = sorted(listing.entries, key=lambda task: task.last_change)
     spared = select_kept(client, tasks, prefix, keep_last)
     deleted = tuple(task for task in tasks if task not in spared)
     kept = tuple(task for task in tasks if task in spared)

@@ -26,7 +26,7 @@ from gossipcache.client.commands.batches import (
 )
 from gossipcache.client.commands.export.command import build_export_request, export
 from gossipcache.client.commands.export.member_paths import check_not_member
-from gossipcache.client.commands.folder_listing import Folder, list_folder, require_complete
+from gossipcache.client.commands.folder_listing import Folder, list_folder
 from gossipcache.client.commands.import_.command import import_path
 from gossipcache.client.commands.import_.source_modes import add_mask, read_content_mask
 from gossipcache.client.commands.import_.sources import choose_name
@@ -1308,7 +1308,7 @@ class Cache:
         client = self._start_call(timeout_s)
         if local:
             return client.send(requests.LocalListRequest(prefix))
-        return require_complete(client.list_with_mirrored(prefix), prefix)
+        return client.list_with_mirrored(prefix, strict=True).entries
 
     def usage(self, prefix: str = "", *, timeout_s: float | None = None) -> DiskUsage:
         """Measure everything that takes space on this node, and say why it is there.

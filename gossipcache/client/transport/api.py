@@ -40,7 +40,6 @@ from gossipcache.errors import (
     Interrupted,
     NodeUnreachable,
     NotPermitted,
-    QuorumLost,
     TimedOut,
     UnknownPath,
     UnknownRequest,
@@ -61,7 +60,6 @@ from gossipcache.model.results import (
     ProgressCallback,
 )
 from gossipcache.model.version import API_REVISION
-from gossipcache.model.warnings import OFFLINE_CAUSE
 from gossipcache.requests import (
     MAX_REQUEST_TARGET_BYTES,
     MAX_TIMEOUT_S,
@@ -197,9 +195,9 @@ class ControlClient:
                 return decode_result(type(request), response.read_result(on_progress))
             return decode_result(type(request), parse_json_object(response.read()))
 
-    def list_cluster_tasks(self, prefix: str) -> ClusterTasks:
-        """List all the tasks in the cluster whose names start with `prefix`."""
-        pages = list(self.iter_cluster_task_pages(prefix))
+    def list_cluster_tasks(self, prefix: str, **options: Any) -> ClusterTasks:
+        """List the tasks whose names start with `prefix`. `options` are fields of `ListRequest`."""
+        pages = list(self.iter_cluster_task_pages(prefix, **options))
         silent = {scheduler.node: scheduler for page in pages for scheduler in page.silent}
         return ClusterTasks(
             tuple(task for page in pages for task in page.entries),
@@ -207,20 +205,18 @@ class ControlClient:
             degraded=any(page.degraded for page in pages),
         )
 
-    def list_with_mirrored(self, prefix: str) -> ClusterTasks:
+    def list_with_mirrored(self, prefix: str, *, strict: bool = False) -> ClusterTasks:
         """Like `list_cluster_tasks`, with one more row for each mirrored model, image or bucket."""
-        listing = self.list_cluster_tasks(prefix)
+        listing = self.list_cluster_tasks(prefix, strict=strict)
         tasks = [*listing.entries, *self.send(MirroredRequest(prefix))]
         tasks.sort(key=lambda task: (task.name, task.tag))
         return msgspec.structs.replace(listing, entries=tuple(tasks))
 
-    def iter_cluster_task_pages(self, prefix: str = "") -> Iterator[ClusterTasks]:
+    def iter_cluster_task_pages(self, prefix: str = "", **options: Any) -> Iterator[ClusterTasks]:
         """Yield the pages of `list_cluster_tasks`, requesting each one on demand."""
         after: tuple[str | None, str] | None = (None, "")
         while after is not None:
-            page = self.send(ListRequest(prefix, *after, all=True))
-            if page.degraded and self._consistent:
-                raise QuorumLost(f"cannot list {prefix!r}: {OFFLINE_CAUSE}")
+            page = self.send(ListRequest(prefix, *after, all=True, **options))
             yield page
             after = page.next
 
@@ -355,8 +351,6 @@ class ControlClient:
     def _read_files(
         self, request: BatchReadRequest, files: Sequence[str | FileRanges]
     ) -> Generator[_FileReply]:
-        if self._consistent:
-            request = msgspec.structs.replace(request, consistent=True)
         body, parts = msgspec.json.encode(files), dict[int, dict[int, list[bytes]]]()
         if len(body) > MAX_BATCH_BODY_BYTES:
             raise UsageError(
@@ -424,8 +418,8 @@ class ControlClient:
         task = getattr(request, "task", None)
         if task is not None:
             encode_task_name(task.cid, "")  # An invalid name may not survive being encoded.
-            if self._consistent:
-                parameters["consistent"] = True
+        if self._consistent and (task is not None or hasattr(request, "consistent")):
+            parameters["consistent"] = True
         return parameters
 
     def _start(

@@ -4,7 +4,6 @@ from functools import partial
 from typing import Any
 
 import trio
-from msgspec.structs import replace
 
 from gossipcache import requests
 from gossipcache.daemon.handlers.call import ApiCall
@@ -24,10 +23,7 @@ from gossipcache.transfer.download.manager import DOWNLOAD_LINGER_S
 async def list_tasks(call: ApiCall, request: requests.ListRequest) -> Any:
     """Serve a `ListRequest`, or the `LocalListRequest` that shares its route."""
     if request.all:
-        after = None if request.after_name is None else (request.after_name, request.after_tag)
-        page = await call.node.list_cluster_tasks(request.prefix, after)
-        listed = [task for task in page.entries if is_listed(task.name, task.retention)]
-        return replace(page, entries=tuple(listed))
+        return await call.node.list_entries(request)
     # Decoding every manifest of a large store would stall the event loop for seconds.
     maintenance = call.node.services.maintenance
     stored = await trio.to_thread.run_sync(maintenance.list_tasks, request.prefix)

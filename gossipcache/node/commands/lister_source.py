@@ -1,21 +1,29 @@
-"""Where the lister gets its names and directories. A gateway confines them to its token."""
+"""Which names a listing has, and where the lister gets its directories.
+
+A gateway confines them to its token.
+"""
 
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
 from typing import Protocol
 
+from msgspec.structs import replace
+
 from gossipcache.dht.records.client import RecordClient
 from gossipcache.dht.records.reads import select_reachable
-from gossipcache.errors import TimedOut
+from gossipcache.errors import QuorumLost, TimedOut
 from gossipcache.model.ids import MAX_CID_BYTES, derive_task_id, is_listed
-from gossipcache.model.results import ClusterEntry
+from gossipcache.model.results import ClusterEntry, ClusterTasks
+from gossipcache.model.warnings import OFFLINE_CAUSE
 from gossipcache.node.commands.read import ReaderFactory, TaskReader
 from gossipcache.node.commands.stat import Inspector
 from gossipcache.protocol.manifest import SignedManifest
-from gossipcache.requests import TaskQuery
+from gossipcache.requests import ListRequest, TaskQuery
 
 Cursor = tuple[str, str] | None
+
+_SILENCE_HINT = "run 'gossipcache members' to check their state, then try again"
 
 
 class NameSource(Protocol):
@@ -39,16 +47,28 @@ class ClusterNames:
     inspector: Inspector
     readers: ReaderFactory
 
+    async def list_entries(self, request: ListRequest) -> ClusterTasks:
+        """Return one page of the entries that users see.
+
+        Raises `QuorumLost` or `TimedOut` if the page may be incomplete, and `request` forbids that.
+        """
+        after = None if request.after_name is None else (request.after_name, request.after_tag)
+        page = await self.inspector.list_cluster_tasks(request.prefix, after)
+        if page.degraded and request.consistent:
+            raise QuorumLost(f"cannot list {request.prefix!r}: {OFFLINE_CAUSE}")
+        if request.strict:
+            _check_complete(page, request.prefix)
+        return replace(page, entries=_select_listed(page, request.tag))
+
     async def list_page(self, prefix: str, after: Cursor) -> tuple[Sequence[ClusterEntry], Cursor]:
         page = await self.inspector.list_cluster_tasks(prefix, after)
-        if page.silent:
-            raise _make_silence_error()
-        return [task for task in page.entries if is_listed(task.name, task.retention)], page.next
+        _check_complete(page, prefix)
+        return _select_listed(page), page.next
 
     async def find_many(self, cids: Iterable[str], tag: str) -> list[SignedManifest]:
         heads = await read_heads(self.records, cids, tag)
         if heads is None:
-            raise _make_silence_error()
+            raise TimedOut("cannot list all names: too few schedulers responded", _SILENCE_HINT)
         return heads
 
     @asynccontextmanager
@@ -72,8 +92,13 @@ async def read_heads(
     return [head for head in heads if head is not None]
 
 
-def _make_silence_error() -> TimedOut:
-    return TimedOut(
-        "cannot list all names: too few schedulers responded",
-        "run 'gossipcache members' to check their state, then try again",
-    )
+def _check_complete(page: ClusterTasks, prefix: str) -> None:
+    if page.silent:
+        names = ", ".join(node.name for node in page.silent)
+        message = f"cannot list {prefix!r}: no response from schedulers {names}"
+        raise TimedOut(message, _SILENCE_HINT)
+
+
+def _select_listed(page: ClusterTasks, tag: str | None = None) -> tuple[ClusterEntry, ...]:
+    listed = (task for task in page.entries if is_listed(task.name, task.retention))
+    return tuple(task for task in listed if tag is None or task.tag == tag)
