@@ -65,6 +65,20 @@ def test_copy_takes_inner_files_in_batches_and_last_file_last(
     assert max(node.list("copy/"), key=lambda entry: entry.last_change).name == "copy/_SUCCESS"
 
 
+def test_batches_keep_files_of_a_private_directory_closed(
+    files: Any, node: LocalNode, tmp_path: Path
+) -> None:
+    source = write_files(tmp_path / "set", {"keys/a": b"1", "keys/b": b"2"})
+    (source / "keys").chmod(0o700)
+    node.import_file(source)
+    outputs = [f"{tmp_path}/keys/{name}" for name in ("", "a", "b")]
+    files.get(["set/keys", "set/keys/a", "set/keys/b"], outputs)
+    files.copy("set/keys/*", "copy/")
+    files.get("copy/*", f"{tmp_path}/copy/")
+    for path in ("keys", "copy/a", "copy/b"):
+        assert not (tmp_path / path).stat().st_mode & 0o077, path
+
+
 def test_missing_inner_file_raises_unless_ignored(tree: Any, tmp_path: Path) -> None:
     sources = ["d/set/c", "d/set/missing"]
     with pytest.raises(FileNotFoundError):

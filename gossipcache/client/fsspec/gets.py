@@ -39,14 +39,16 @@ def check_targets(files: Selection, pairs: Sequence[Pair], root: str) -> None:
 def export_paths(files: Selection, pairs: Sequence[Pair]) -> None:
     """Create the directories, then the files of imported directories, then the listed entries."""
     files.list_sources(pairs)
-    counts = Counter(target for _, target in pairs)
+    counts = Counter(os.path.abspath(target) for _, target in pairs)
     parents = list_parents(counts)
     entries: dict[ClusterEntry, Pair] = {}
     inner: list[Pair] = []
     for source, target in pairs:
         name, tag = files._split(source)
         kind, entry = files.find_source(name, tag)
-        is_batchable = counts[target] == 1 and target not in parents
+        # A directory must exist before its files, whose export would create it with another mode.
+        output = os.path.abspath(target)
+        is_batchable = counts[output] == 1 and output not in parents
         if kind == "folder":
             below = files.listed.list_below(name, tag)
             masks = (item.mask for item in below if not is_marker(item))

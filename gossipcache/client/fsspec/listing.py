@@ -30,21 +30,20 @@ from gossipcache.client.fsspec.paths import (
 )
 from gossipcache.client.library.cache import Cache
 from gossipcache.client.transport.api import ControlClient
-from gossipcache.model.results import ClusterEntry, ListedPath, PathPage, StatResult
+from gossipcache.model.results import ListedPath, PathPage, StatResult
 from gossipcache.requests import MAX_LISTING_DEPTH, ListPathsRequest, StatRequest, TaskQuery
 from gossipcache.system.paths import make_os_error
 
 _COMPONENT_PATTERN = re.compile("/*[^/]+")
 
 
-def build_info(path: str, task: StatResult | ClusterEntry) -> FileInfo:
+def build_info(path: str, task: StatResult) -> FileInfo:
     # `datasets` keys its cache by the ETag. A path in a directory has that of the directory.
     info = {"name": path, "size": task.size, "type": "file"}
     if task.kind == "tree":
         info = build_prefix_info(path)
     info |= {"ETag": task.digest, "mtime": task.created_at}
-    is_inner_path = isinstance(task, StatResult) and task.path
-    return info if is_inner_path else info | {"digest": task.digest}
+    return info if task.path else info | {"digest": task.digest}
 
 
 def build_prefix_info(path: str) -> FileInfo:
