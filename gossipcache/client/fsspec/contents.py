@@ -2,7 +2,9 @@
 
 import errno
 import io
+import operator
 import threading
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from functools import partial
 from glob import has_magic
@@ -11,42 +13,26 @@ from typing import Any
 from fsspec.compression import compr
 from fsspec.core import get_compression
 
-from gossipcache.client.fsspec.batches import ByteRange, read_paths
-from gossipcache.client.fsspec.errors import (
-    translate_errors,
-)
-from gossipcache.client.fsspec.listing import (
-    StrictFileSystem,
-)
+from gossipcache.client.fsspec.errors import translate_error, translate_errors
+from gossipcache.client.fsspec.listing import StrictFileSystem
 from gossipcache.client.fsspec.mixed_reads import (
     ParquetFooters,
     note_directory,
     require_same_directories,
 )
-from gossipcache.client.fsspec.paths import (
-    check_file_path,
-    join_tag,
-    refuse_tag,
-    split_tag,
-)
+from gossipcache.client.fsspec.paths import check_file_path, join_tag, refuse_tag, split_tag
 from gossipcache.client.fsspec.readers import CacheableFile, FileReader
-from gossipcache.client.fsspec.writers import (
-    AppendWriter,
-    CompressedWriter,
-    FileWriter,
-)
+from gossipcache.client.fsspec.writers import AppendWriter, CompressedWriter, FileWriter
+from gossipcache.client.library.batch_reads import read_files
 from gossipcache.client.library.cache import Cache
 from gossipcache.client.library.file import read_range
 from gossipcache.client.transport.deadline import Deadline
-from gossipcache.model.results import (
-    ContentResult,
-)
-from gossipcache.requests import (
-    ContentRequest,
-    TaskQuery,
-)
+from gossipcache.model.results import ContentResult
+from gossipcache.requests import BatchReadRequest, ContentRequest, FileRanges, TaskQuery
 from gossipcache.system.paths import make_os_error
 
+ByteRange = tuple[int | None, int | None]
+_WHOLE_FILE: ByteRange = (None, None)
 _WRITE_MODES = ("wb", "xb", "ab")
 
 
@@ -86,7 +72,24 @@ class ContentFileSystem(StrictFileSystem):
     def _read_many(
         self, paths: Sequence[str], ranges: Sequence[ByteRange] | None = None
     ) -> list[bytes | Exception]:
-        return read_paths(self._connect(), self._strip_protocol(list(paths)), ranges)
+        """Return the content of each path, or a range of it, using one request for each tag."""
+        by_tag: defaultdict[str, dict[str, list[int]]] = defaultdict(dict)
+        for position, path in enumerate(paths):
+            name, tag = self._split(path)
+            by_tag[tag].setdefault(name, []).append(position)
+        results: dict[int, bytes | Exception] = {}
+        for tag, groups in by_tag.items():
+            files = [
+                _select_ranges(name, [ranges[at] if ranges else _WHOLE_FILE for at in positions])
+                for name, positions in groups.items()
+            ]
+            outcomes = read_files(self._connect(), BatchReadRequest(tag, fails_fast=True), files)
+            for positions, outcome in zip(groups.values(), outcomes, strict=True):
+                if isinstance(outcome, list):
+                    results.update(zip(positions, outcome, strict=True))
+                else:
+                    results.update((at, translate_error(outcome, paths[at])) for at in positions)
+        return [results[position] for position in range(len(paths))]
 
     def cat_ranges(
         self,
@@ -218,6 +221,17 @@ class ContentFileSystem(StrictFileSystem):
         assert isinstance(file, FileWriter)
         file.attach(self, path, mode)
         return file
+
+
+def _select_ranges(name: str, ranges: Sequence[ByteRange]) -> str | FileRanges:
+    """Return an item of a batch. Offsets may be integers of NumPy, which JSON lacks."""
+    if ranges == [_WHOLE_FILE]:
+        return name
+    return FileRanges(name, tuple((_to_offset(start), _to_offset(end)) for start, end in ranges))
+
+
+def _to_offset(value: int | None) -> int | None:
+    return None if value is None else operator.index(value)
 
 
 def to_open_mode(mode: str) -> str:
