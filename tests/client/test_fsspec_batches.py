@@ -79,6 +79,10 @@ def test_batches_keep_files_of_a_private_directory_closed(
         assert not (tmp_path / path).stat().st_mode & 0o077, path
 
 
+def test_recursive_cat_omits_directories(tree: Any) -> None:
+    assert tree.cat("d", recursive=True) == {"d/a": b"1", "d/set/c": b"3", "d/sub/b": b"2"}
+
+
 def test_missing_inner_file_raises_unless_ignored(tree: Any, tmp_path: Path) -> None:
     sources = ["d/set/c", "d/set/missing"]
     with pytest.raises(FileNotFoundError):

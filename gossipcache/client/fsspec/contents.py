@@ -63,11 +63,12 @@ class ContentFileSystem(StrictFileSystem):
                 return self.cat_file(paths[0])
             contents = dict(zip(paths, self._read_many(paths), strict=True))
         errors = {key: item for key, item in contents.items() if isinstance(item, Exception)}
-        if errors and on_error == "raise":
-            raise next(iter(errors.values()))
-        if on_error != "return":
-            paths = [key for key in paths if key not in errors]
-        return {key: contents[key] for key in paths}
+        for key, error in errors.items():
+            if on_error not in ("raise", "return") or (recursive and self.isdir(key)):
+                del contents[key]
+            elif on_error == "raise":
+                raise error
+        return contents
 
     def _read_many(
         self, paths: Sequence[str], ranges: Sequence[ByteRange] | None = None
