@@ -1,5 +1,6 @@
 """fsspec's bulk calls on the files of an imported directory, and on what a pattern matches."""
 
+import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -91,6 +92,15 @@ def test_missing_inner_file_raises_unless_ignored(tree: Any, tmp_path: Path) -> 
         tree.copy(sources, ["x", "y"])
     tree.copy(sources, ["e/x", "e/y"], on_error="ignore")
     assert tree.find("e") == ["e/x"]
+
+
+def test_put_keeps_last_file_when_target_is_repeated(tree: Any, tmp_path: Path) -> None:
+    sources = [tmp_path / "newer", tmp_path / "older"]
+    for source, mtime in zip(sources, (2, 1), strict=True):
+        source.write_text(source.name)
+        os.utime(source, (mtime, mtime))
+    tree.put(list(map(str, sources)), ["target", "target"])
+    assert tree.cat_file("target") == b"older"
 
 
 def test_copies_keep_their_order_when_one_replaces_source_of_another(tree: Any) -> None:

@@ -43,6 +43,8 @@ def import_paths(
 def _import_files(
     files: ContentFileSystem, pairs: list[Pair], open_mode: str, root: str | None
 ) -> None:
+    if open_mode != "xb":  # As if they ran in turn, the last pair for a target wins.
+        pairs = list({files._strip_protocol(pair[1]): pair for pair in pairs}.values())
     pairs.sort(key=lambda pair: (has_completion_name(pair[1]), os.stat(pair[0]).st_mtime_ns))
     imports: list[ImportRequest] = []
     masks: dict[str, int] = {}
