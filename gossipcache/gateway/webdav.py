@@ -48,6 +48,7 @@ from gossipcache.model.ids import (
 )
 from gossipcache.model.modes import split_mask
 from gossipcache.model.results import ClusterEntry
+from gossipcache.node.commands.lister import has_path
 from gossipcache.requests import CopyRequest, ImportRequest, TaskQuery
 
 URL_PREFIX = "/cache/"
@@ -217,17 +218,12 @@ class WebDavFrontend(Frontend):
                 f"cannot delete {folder!r} on a condition: a folder has no version",
                 "delete its files one by one",
             )
-        files = set()
-        async with aclosing(self._lister.iter_entries(folder)) as paths:
-            async for entry in paths:
-                if entry.directory_digest:
-                    await self._paths.check_not_in_directory(entry.path)
-                files.add(entry.path)
-        entries = await self._list_untagged(folder) if files else []
-        await delete_folder(
-            self.objects, [item for item in entries if item.name in files and item.kind != "tree"]
-        )
-        if files or folder in self._emptied:
+        entries = list(filter(has_path, await self._list_untagged(folder)))
+        directories = [entry.name for entry in entries if entry.kind == "tree"]
+        for path in (folder.removesuffix("/"), *directories):
+            await self._paths.check_no_directory(path)
+        await delete_folder(self.objects, entries)
+        if entries or folder in self._emptied:
             self._forget_folder(folder)
         await exchange.respond(204)
 

@@ -177,6 +177,19 @@ def test_folder_outlasts_its_last_file_until_deleted(gateways: Gateways) -> None
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("folder", ["hollow/", "hollow/tree/", "hollow/tree/empty/"])
+def test_delete_is_refused_when_folder_overlaps_directory_without_files(
+    gateways: Gateways, tmp_path, folder: str
+) -> None:
+    one, _ = gateways
+    (tmp_path / "empty").mkdir()
+    one.node.import_file(tmp_path, "hollow/tree")
+    one("PUT", "/cache/hollow/file", b"data")
+    assert one("DELETE", f"/cache/{folder}").status == 403
+    assert one.node.read("hollow/file") == b"data"
+
+
+@pytest.mark.slow
 def test_folder_in_build_cache_is_disposable(gateways: Gateways) -> None:
     one, _ = gateways
     assert one("MKCOL", "/cache/build-cache/made/").status == 201
