@@ -141,7 +141,8 @@ def _select_outdated_flags(
     new = {copy.request.destination: copy.source for copy in copies}
     replaceable = {copy.request.destination for copy in copies if copy.request.replace}
     replaceable -= {copy.request.task for copy in copies}
-    changed = [key for key in new if key not in old or old[key].digest != new[key].digest]
+    unchanged = {key for key in new.keys() & old.keys() if old[key].digest == new[key].digest}
+    changed = new.keys() - unchanged
     change_counts = Counter(
         (folder, key.tag) for key in changed for folder in iter_folders(key.cid)
     )
@@ -154,7 +155,7 @@ def _select_outdated_flags(
             return False  # Only a replace spares a directory, and keeps a file closed.
         if old[key].size and not new[key].size and not has_completion_name(key.cid):
             return False  # It is data, which `rollback` can restore after a replace.
-        own_changes = int(old[key].digest != new[key].digest)
+        own_changes = int(key in changed)
         return change_counts[get_folder(key.cid), key.tag] > own_changes
 
     return [old[key] for key in new if key in old and is_outdated(key)]
