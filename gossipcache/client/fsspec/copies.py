@@ -67,7 +67,8 @@ def move_paths(
         is_recursive = recursive or not (files.is_pattern(source) or files.isfile(source))
         pairs += files.pair_paths(source, target, is_recursive, maxdepth, files.isdir)
     steps = _plan_steps(files, pairs, keeps_directories=maxdepth is None, move=True)
-    if inner := [request.task for request, source in steps if source.kind == "inner"]:
+    inner = [request.task for request, source in steps if source.kind == "inner"]
+    if inner:
         files.resolve(inner[0].cid, inner[0].tag)  # Raises if it is missing.
         raise make_member_error("move", inner[0].cid)
     requests = [request for request, source in steps if source.kind != "folder"]
@@ -175,7 +176,8 @@ def _copy_inner_paths(files: Selection, requests: Sequence[CopyRequest], ignored
             exports.append((join_tag(request.task.cid, request.task.tag), path))
             targets[path] = join_tag(request.to_name, request.destination.tag)
         others = export_small_paths(files, exports)
-        import_paths(files.owner, [pair for pair in targets.items() if os.path.isfile(pair[0])])
+        unwritten = {path for _, path in others}
+        import_paths(files.owner, [pair for pair in targets.items() if pair[0] not in unwritten])
         for source, path in others:  # The disk then needs room for only one large file.
             with suppress(*ignored):
                 if not files.isdir(source):

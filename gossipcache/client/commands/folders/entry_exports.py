@@ -25,6 +25,7 @@ from gossipcache.model.write_order import (
     plan_stages,
 )
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ExportRequest, ResolveRequest
+from gossipcache.system.paths import is_present
 lazy from gossipcache.client.commands.export.command import export
 lazy from gossipcache.files.source_files import read_mask
 lazy from gossipcache.system.disk import OsDisk
@@ -67,7 +68,7 @@ class EntryExporter:
             for entry, other in requests.items()
             if entry.name.startswith(folder) and entry != flag
         }
-        if all(os.path.lexists(other.path) for other in comparisons.values()):
+        if all(is_present(other.path, follow_symlinks=False) for other in comparisons.values()):
             with suppress(Conflict):
                 self.export_unordered(comparisons)
                 return False
