@@ -1,6 +1,7 @@
 """Time the commands on a folder of many files, and a loader on a dataset that no machine can hold.
 
-Four nodes run on loopback. The part `epochs` needs PyTorch, which `make weights` installs.
+Four nodes run on loopback. `dataset_life` has the parts that compare with SeaweedFS.
+The part `epochs` needs PyTorch, which `make weights` installs.
 The part `fsspec` compares its CPU time with the library's, on one node so that no peer dilutes it.
 """
 
@@ -17,13 +18,14 @@ from statistics import mean, median
 
 lazy import fsspec
 
+from bench.dataset_life import DATASETS, measure_lives
 from bench.measure import MIB
 from bench.nodes import NodeProcess, run_node
 from bench.report import BenchmarkParams, Figure, Report
 from gossipcache import Cache
 from gossipcache.testing import LocalNode, cluster
 
-PARTS = ("commands", "fsspec", "epochs")
+PARTS = (*DATASETS, "commands", "fsspec", "epochs")
 NODE_COUNT = 4
 FILE_COUNTS = (10, 10_000)
 SMALL_FILE_BYTES = 4000
@@ -41,6 +43,8 @@ def measure_datasets(job: BenchmarkParams) -> Report:
     """Time the commands on folders, and the epochs of a loader on a spread dataset."""
     parts = job.parts or PARTS
     figures: list[Figure] = []
+    if lives := [part for part in parts if part in DATASETS]:
+        figures += measure_lives(job, lives)
     if "commands" in parts:
         for count in FILE_COUNTS:
             figures += _measure_commands(job, count)
@@ -50,7 +54,7 @@ def measure_datasets(job: BenchmarkParams) -> Report:
     if "epochs" in parts:
         count = QUOTAS_PER_DATASET * QUOTA_BYTES // SAMPLE_BYTES
         source = _write_files(job.directory / "samples", count, SAMPLE_BYTES)
-        for interface in ("read_many", "fsspec"):
+        for interface in ("snapshot", "fsspec"):
             figures += _measure_epochs(source, count, interface)
     return Report(figures)
 
@@ -75,7 +79,7 @@ def _measure_commands(job: BenchmarkParams, count: int) -> list[Figure]:
 def _time_commands(source: Path, output: Path) -> Iterator[tuple[str, float]]:
     """Run each form once, on a new cluster. Each that downloads has a node of its own."""
     with cluster(NODE_COUNT) as (importer, exporter, getter, target):
-        spread = ("import", "--spread", "-i", "data", source)
+        spread = ("import", "--spread", "-i", "data/", *sorted(map(str, source.iterdir())))
         yield "import --spread", _time_command(importer, *spread)
         yield "the same, up to date", _time_command(importer, *spread)
         yield "stat", _time_command(exporter, "stat", "data/")
@@ -154,7 +158,7 @@ def _measure_epochs(source: Path, count: int, interface: str) -> Iterator[Figure
     """Spread a dataset, and have every node read all of it twice, at the same time."""
     with cluster(NODE_COUNT, {"store.quota_bytes": QUOTA_BYTES}) as nodes:
         nodes[0].import_file(source, "data", spread=True)
-        kept = [sum(row.size for row in node.usage("data/").rows) for node in nodes]
+        kept = [node.status().node.store_bytes for node in nodes]
         name = f"{interface}: fullest machine"
         yield Figure(name, max(kept) / mean(kept), "times the mean", at_most=MAX_IMBALANCE)
         for epoch in (1, 2):
@@ -172,7 +176,7 @@ def _measure_epochs(source: Path, count: int, interface: str) -> Iterator[Figure
 def _run_loader(node: LocalNode, interface: str, count: int) -> float:
     """Return the time of one epoch, without the import of PyTorch."""
     environment = os.environ | {"GOSSIPCACHE_HOME": str(node.home)}
-    command = [sys.executable, str(LOADER), "data/", interface]
+    command = [sys.executable, str(LOADER), "data", interface]
     output = subprocess.check_output(command, env=environment, text=True)
     match = re.fullmatch(rf"read {count} files of {count * SAMPLE_BYTES} bytes in (.+) s\n", output)
     assert match is not None, output

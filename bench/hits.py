@@ -2,13 +2,12 @@
 
 Three nodes run on loopback. One holds the files, and the clients use another. A call's cost is the
 CPU time of the client and of all servers, until they are quiet again. fsspec is compared with s3fs,
-and a batch with single reads. This needs `weed` on the PATH, and s3fs.
+and a batch with single reads. This needs `weed` on the PATH, and s3fs for the fsspec rows.
 """
 
 import json
 import shutil
 import sys
-import time
 import uuid
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
@@ -20,7 +19,7 @@ from statistics import median
 from typing import Literal
 
 from bench.hits_client import BUCKET, Turn
-from bench.measure import Process
+from bench.measure import Process, ServerMeter
 from bench.nodes import label_checkouts, run_node, wait_for_members
 from bench.report import BenchmarkParams, Figure, Report
 from bench.seaweedfs import find_free_ports, run_seaweedfs
@@ -28,7 +27,6 @@ from bench.seaweedfs import find_free_ports, run_seaweedfs
 FILE_COUNTS = {"4kB": 256, "8MiB": 8, "64MiB": 1, "names": 1000, "tree": 20_000}
 PEER_TREE_FILES = 500
 """SeaweedFS looks up each key by itself, so the files that nobody reads do not matter."""
-QUIET_INTERVAL_S, QUIET_CPU_S = 0.05, 0.002
 _CLIENT = Path(__file__).with_name("hits_client.py")
 
 
@@ -42,6 +40,8 @@ class Row:
     count: int
     goals: Mapping[str, float]
     is_repeated: bool = False
+    callers: int = 1
+    """The number of threads that make the calls."""
 
 
 ROWS = {
@@ -61,6 +61,10 @@ ROWS = {
     "write-4kB": Row("write", "4kB", "", 64, {"Cache": 5, "S3": 8}),
     "delete": Row("delete", "4kB", "", 64, {"Cache": 5}),
     "list-1000": Row("list", "names", "", 10, {"Cache": 2}),
+    "write-4kB-x16": Row("write", "4kB", "", 256, {"Cache": 3, "S3": 3}, callers=16),
+    "delete-x16": Row("delete", "4kB", "", 256, {"Cache": 3, "S3": 3}, callers=16),
+    "cold-4kB-x16": Row("read", "4kB", "cold", 256, {"Cache": 2, "S3": 2}, callers=16),
+    "stat-missing-x1": Row("miss", "4kB", "", 256, {"Cache": 4, "S3": 4}),
 }
 PARTS = tuple(ROWS)
 
@@ -70,10 +74,8 @@ class Contender:
     """A client process and its servers."""
 
     client: Process
-    servers: Sequence[Process]
+    servers: ServerMeter
     is_peer: bool = False
-    idle_rate: float = 0.0
-    """The CPU seconds that the servers use in each second without work."""
     _published: set[str] = field(default_factory=set)
 
     def run_turn(self, turn: Turn) -> float | None:
@@ -81,40 +83,22 @@ class Contender:
         client_s: float | None = json.loads(self.client.read_line())
         return client_s
 
-    def measure_idle_rate(self) -> None:
-        before_s = self._wait_until_quiet()
-        time.sleep(2.0)
-        self.idle_rate = (self._get_server_cpu_s() - before_s) / 2.0
-
-    def _get_server_cpu_s(self) -> float:
-        used_s = sum(server.exact_cpu_time_s() for server in self.servers)
-        return used_s - self.idle_rate * time.monotonic()
-
-    def _wait_until_quiet(self) -> float:
-        """Let the servers finish what they have put off, and return their CPU time."""
-        used_s = self._get_server_cpu_s()
-        while True:
-            time.sleep(QUIET_INTERVAL_S)
-            before_s, used_s = used_s, self._get_server_cpu_s()
-            if used_s - before_s < QUIET_CPU_S:
-                return used_s
-
     def measure_call_s(self, row: Row, interface: str, rng: Random) -> float | None:
         """Return the CPU time for each name, or None if the client lacks the method."""
         names = self._prepare_names(row, rng)
         method = "read" if self.is_peer and row.method == "batch" else row.method
-        server_s = self._wait_until_quiet()
-        client_s = self.run_turn(Turn(interface, method, names))
+        server_s = self.servers.wait_until_quiet()
+        client_s = self.run_turn(Turn(interface, method, names, row.callers))
         if client_s is None:
             return None
-        return (client_s + self._wait_until_quiet() - server_s) / len(names)
+        return (client_s + self.servers.wait_until_quiet() - server_s) / len(names)
 
     def _prepare_names(self, row: Row, rng: Random) -> list[str]:
         folder = f"{BUCKET}/{row.group}/"
-        if row.method in ("write", "delete"):
+        if row.method in ("write", "delete", "miss"):
             names = [folder + uuid.uuid4().hex for _ in range(row.count)]
             if row.method == "delete":
-                self.run_turn(Turn("S3" if self.is_peer else "Cache", "write", names))
+                self.run_turn(Turn("S3" if self.is_peer else "Cache", "write", names, row.callers))
             return names
         is_sampled = self.is_peer and row.group == "tree"
         count = PEER_TREE_FILES if is_sampled else FILE_COUNTS[row.group]
@@ -154,7 +138,7 @@ def _start_cluster(directory: Path, checkout: Path, stack: ExitStack) -> Contend
     client = stack.enter_context(
         _run_client([*enter, sys.executable, "-P", str(_CLIENT), *arguments])
     )
-    return Contender(client, [node.process for node in nodes])
+    return Contender(client, ServerMeter([node.process for node in nodes]))
 
 
 def _start_peer(directory: Path, stack: ExitStack) -> Contender:
@@ -162,7 +146,7 @@ def _start_peer(directory: Path, stack: ExitStack) -> Contender:
         raise RuntimeError("cannot compare with SeaweedFS: `weed` is not on the PATH")
     server, port = stack.enter_context(run_seaweedfs(directory, BUCKET))
     command = [sys.executable, "-P", str(_CLIENT), f"http://127.0.0.1:{port}"]
-    return Contender(stack.enter_context(_run_client(command)), [server], is_peer=True)
+    return Contender(stack.enter_context(_run_client(command)), ServerMeter([server]), is_peer=True)
 
 
 def measure_hits(job: BenchmarkParams) -> Report:
@@ -175,7 +159,7 @@ def measure_hits(job: BenchmarkParams) -> Report:
             for number, (label, checkout) in enumerate(label_checkouts(job.baseline).items())
         }
         for contender in (peer, *ours.values()):
-            contender.measure_idle_rate()
+            contender.servers.measure_idle_rate()
         for name in job.parts or PARTS:
             for interface in ROWS[name].goals:
                 figures += _measure_row(job, name, interface, peer, ours)

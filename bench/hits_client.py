@@ -12,7 +12,8 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -28,6 +29,7 @@ FILE_BYTES = {"4kB": 4_000, "8MiB": 8 * 2**20, "64MiB": 64 * 2**20, "names": 100
 """By group. A file is called `bench/GROUP/NUMBER`."""
 RANGE_BYTES = 64 * 1024
 BATCH_FILES = 256
+PEER_RETRY_DELAYS_S = (0.1, 0.3, 1.0, 3.0)
 
 Methods = dict[str, Callable[..., Any]]
 
@@ -38,33 +40,64 @@ class Turn(NamedTuple):
     interface: str
     method: str
     names: Sequence[str]
+    callers: int = 1
 
 
 def make_content(name: str) -> bytes:
     return Random(name).randbytes(FILE_BYTES[name.split("/")[1]])
 
 
-def build_s3_methods(url: str) -> Methods:
+def build_s3_methods(url: str, *, is_peer: bool) -> Methods:
     parts = urlsplit(url)
-    connection = http.client.HTTPConnection(parts.netloc)
+    idle: list[http.client.HTTPConnection] = []
 
-    def request(method: str, name: str, body: bytes | None = None, **headers: str) -> bytes:
+    def close_connections() -> None:
+        while idle:
+            idle.pop().close()
+
+    def send(
+        method: str, name: str, body: bytes | None, headers: dict[str, str]
+    ) -> tuple[int, bytes]:
+        try:
+            connection = idle.pop()
+        except IndexError:
+            connection = http.client.HTTPConnection(parts.netloc)
         connection.request(method, f"{parts.path}/{name}", body, headers)
         response = connection.getresponse()
         content = response.read()
-        if response.status >= 300:
-            raise RuntimeError(f"cannot {method} {name}: {response.status} {content[:200]!r}")
+        idle.append(connection)
+        return response.status, content
+
+    def request(method: str, name: str, body: bytes | None = None, **headers: str) -> bytes:
+        status, content = send(method, name, body, headers)
+        # Soon after its start, SeaweedFS closes an internal connection under concurrent writes.
+        for delay_s in PEER_RETRY_DELAYS_S if is_peer else ():
+            if status != 500:
+                break
+            time.sleep(delay_s)
+            status, content = send(method, name, body, headers)
+        if status == 404:
+            raise FileNotFoundError(name)
+        if status >= 300:
+            raise RuntimeError(f"cannot {method} {name}: {status} {content[:200]!r}")
         return content
+
+    def is_missing(name: str) -> bool:
+        with suppress(FileNotFoundError):
+            request("HEAD", name)
+            return False
+        return True
 
     def list_keys(prefix: str) -> list[bytes]:
         query = f"list-type=2&prefix={prefix.removeprefix(f'{BUCKET}/')}"
         return re.findall(b"<Key>(.*?)</Key>", request("GET", f"{BUCKET}?{query}"))
 
     return {
-        "reconnect": connection.close,
+        "reconnect": close_connections,
         "read": partial(request, "GET"),
         "range": lambda name, at: request("GET", name, Range=f"bytes={at}-{at + RANGE_BYTES - 1}"),
         "stat": lambda name: request("HEAD", name) == b"",
+        "miss": is_missing,
         "write": partial(request, "PUT"),
         "delete": partial(request, "DELETE"),
         "list": list_keys,
@@ -85,6 +118,7 @@ def build_library_methods(cache: Cache, stack: ExitStack) -> Methods:
         "read": cache.read,
         "range": read_range,
         "stat": cache.exists,
+        "miss": lambda name: not cache.exists(name),
         "write": lambda name, content: cache.import_bytes(content, name),
         "delete": cache.delete,
         "list": lambda prefix: list(cache.list(prefix)),
@@ -119,7 +153,7 @@ def check_results(turn: Turn, calls: Sequence[tuple[Any, ...]], results: Sequenc
             is_right = list(results) == [whole[at : at + RANGE_BYTES] for _, at in calls]
         case "list":
             is_right = all(len(result) == 1000 for result in results)
-        case "stat":
+        case "stat" | "miss":
             is_right = all(results)
         case _:
             is_right = True  # A write or a deletion raises if it fails.
@@ -130,7 +164,11 @@ def check_results(turn: Turn, calls: Sequence[tuple[Any, ...]], results: Sequenc
 def time_turn(turn: Turn, method: Callable[..., Any]) -> float:
     calls = plan_calls(turn)
     started_s = time.process_time()
-    results = [method(*arguments) for arguments in calls]
+    if turn.callers == 1:
+        results = [method(*arguments) for arguments in calls]
+    else:
+        with ThreadPoolExecutor(turn.callers) as pool:
+            results = list(pool.map(lambda arguments: method(*arguments), calls))
     cpu_s = time.process_time() - started_s
     check_results(turn, calls, results)
     return cpu_s
@@ -162,22 +200,25 @@ def cache_all(reader: Cache, names: Sequence[str]) -> None:
 
 
 def main(url: str, *homes: str) -> None:
-    stack, interfaces = ExitStack(), {"S3": build_s3_methods(url)}
+    stack, interfaces = ExitStack(), {"S3": build_s3_methods(url, is_peer=not homes)}
     setup: Methods = {}
     if homes:
         reader, holder = (Cache(home, start=False) for home in homes)
         interfaces["Cache"] = build_library_methods(reader, stack)
-        files = fsspec.filesystem("gossipcache", home=homes[0], start=False)
+        open_files = partial(fsspec.filesystem, "gossipcache", home=homes[0], start=False)
         setup = {
             "publish": partial(publish, holder),
             "warm": partial(cache_all, reader),
             "cold": lambda _names: evict_all(reader),
         }
     else:
-        files = fsspec.filesystem("s3", anon=True, endpoint_url=url, use_listings_cache=False)
-    interfaces["fsspec"] = {"read": files.cat_file}
+        open_files = partial(
+            fsspec.filesystem, "s3", anon=True, endpoint_url=url, use_listings_cache=False
+        )
     for line in sys.stdin:
         turn, cpu_s = Turn(*json.loads(line)), None
+        if turn.interface == "fsspec" and "fsspec" not in interfaces:  # Only this needs s3fs.
+            interfaces["fsspec"] = {"read": open_files().cat_file}
         interfaces["S3"]["reconnect"]()  # The server may have closed an idle connection.
         with stack:
             if turn.method in setup:

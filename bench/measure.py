@@ -15,6 +15,11 @@ from pathlib import Path
 MIB = 2**20
 _MADV_POPULATE_WRITE = 23
 """Added in Linux 5.14; the `mmap` module does not define it."""
+QUIET_INTERVAL_S, QUIET_CPU_S = 0.05, 0.002
+
+
+def read_exact_cpu_time_s(pid: int) -> float:
+    return time.clock_gettime(~pid << 3 | 2)  # See clock_getcpuclockid(3).
 
 
 class Process:
@@ -53,7 +58,7 @@ class Process:
 
     def exact_cpu_time_s(self) -> float:
         """Return the CPU time of the process alone, which is not rounded to clock ticks."""
-        return time.clock_gettime(~self.pid << 3 | 2)  # See clock_getcpuclockid(3).
+        return read_exact_cpu_time_s(self.pid)
 
     def peak_memory_mib(self) -> float:
         """Return the peak resident set size since the last `reset_peak_memory`."""
@@ -233,3 +238,30 @@ def time_concurrent_commands(commands: Sequence[list[str]]) -> Sample:
     if failed:
         raise RuntimeError("; ".join(failed))
     return Sample(time.perf_counter() - started, cpu_s, command_peak_mib=peak_mib)
+
+
+@dataclass
+class ServerMeter:
+    """The CPU time that servers spend on requests."""
+
+    servers: Sequence[Process]
+    idle_rate: float = 0.0
+    """The CPU seconds that the servers use in each second without work."""
+
+    def measure_idle_rate(self) -> None:
+        before_s = self.wait_until_quiet()
+        time.sleep(2.0)
+        self.idle_rate = (self._get_server_cpu_s() - before_s) / 2.0
+
+    def _get_server_cpu_s(self) -> float:
+        used_s = sum(server.exact_cpu_time_s() for server in self.servers)
+        return used_s - self.idle_rate * time.monotonic()
+
+    def wait_until_quiet(self) -> float:
+        """Let the servers finish what they have put off, and return their CPU time."""
+        used_s = self._get_server_cpu_s()
+        while True:
+            time.sleep(QUIET_INTERVAL_S)
+            before_s, used_s = used_s, self._get_server_cpu_s()
+            if used_s - before_s < QUIET_CPU_S:
+                return used_s

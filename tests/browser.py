@@ -34,6 +34,10 @@ class Page:
         self._session: dict[str, str] = {}
         self.problems: list[str] = []
         """Uncaught script errors and Content Security Policy violations."""
+        self.prompts: list[str] = []
+        """The type of each prompt that the browser itself has opened, such as "beforeunload"."""
+        self.may_leave = True
+        """The answer to a prompt about leaving the page."""
         targets = self.call("Target.getTargets")["targetInfos"]
         page = next(one["targetId"] for one in targets if one["type"] == "page")
         attached = self.call("Target.attachToTarget", targetId=page, flatten=True)
@@ -43,18 +47,26 @@ class Page:
 
     def call(self, method: str, **params: Any) -> Any:
         """Call a DevTools method and return its result."""
-        number = next(self._request_ids)
-        message = {"id": number, "method": method, "params": params, **self._session}
-        self._command_pipe.write(json.dumps(message).encode() + b"\0")
-        self._command_pipe.flush()
+        number = self._send(method, **params)
         while (response := self._read_message()).get("id") != number:
             match response.get("method"):
                 case "Runtime.exceptionThrown":
                     self.problems.append(json.dumps(response["params"]))
+                case "Page.javascriptDialogOpening":
+                    self.prompts.append(response["params"]["type"])
+                    # The page is frozen until then. The loop skips the response.
+                    self._send("Page.handleJavaScriptDialog", accept=self.may_leave)
                 case "Log.entryAdded" if response["params"]["entry"]["source"] == "security":
                     self.problems.append(json.dumps(response["params"]))
         assert "error" not in response, f"{method}: {response['error']}"
         return response["result"]
+
+    def _send(self, method: str, **params: Any) -> int:
+        number = next(self._request_ids)
+        message = {"id": number, "method": method, "params": params, **self._session}
+        self._command_pipe.write(json.dumps(message).encode() + b"\0")
+        self._command_pipe.flush()
+        return number
 
     def _read_message(self) -> dict[str, Any]:
         while b"\0" not in self._buffer:
@@ -112,12 +124,25 @@ class Page:
 
     def click(self, text: str) -> None:
         """Click the button or link labeled `text`, within the open dialog if there is one."""
+        self.evaluate(f"{self._wait_for_control(text)}.click()")
+
+    def click_with_mouse(self, text: str) -> None:
+        """Like `click`, but hit whatever covers the middle of the button or link."""
+        control = self._wait_for_control(text)
+        self.evaluate(f"{control}.scrollIntoView({{ block: 'nearest' }})")
+        box = self.evaluate(f"{control}.getBoundingClientRect().toJSON()")
+        x, y = box["x"] + box["width"] / 2, box["y"] + box["height"] / 2
+        for kind in ("mousePressed", "mouseReleased"):
+            self.call("Input.dispatchMouseEvent", type=kind, x=x, y=y, button="left", clickCount=1)
+
+    def _wait_for_control(self, text: str) -> str:
+        """Wait for the button or link labeled `text`, and return an expression for it."""
         found = (
             "[...(document.querySelector('dialog') ?? document).querySelectorAll('button, a')]"
             f".find(one => one.checkVisibility() && one.innerText.trim() === {json.dumps(text)})"
         )
         self.wait_until(found)
-        self.evaluate(f"{found}.click()")
+        return found
 
     def fill(self, name: str, value: str) -> None:
         """Set the value of a field in the open dialog."""

@@ -44,7 +44,7 @@ def test_small_lab_guide_prints_documented_output(tmp_path: Path) -> None:
         guide = GUIDE.replace("https://huggingface.co", hub.address)
         guide = guide.replace("sentence-transformers/all-MiniLM-L6-v2", "me/model")
         for step in list_steps(guide + UNINSTALL_GUIDE):
-            if "pip install" in step.command:  # The test's machines share one installation.
+            if "~/.venvs/" in step.command:  # The test's machines share one installation.
                 continue
             if "hf download" in step.command:
                 path = "me/model/resolve/main/model.safetensors"

@@ -86,3 +86,41 @@ def test_versions_are_pinned_unless_python_is_newer_than_pins(
 ) -> None:
     _, installation, _ = run_make(checkout, ".venv/.installed", version=version)
     assert ("constraints.txt" in installation) == is_pinned
+
+
+def make_with_old_python3(checkout: Path) -> subprocess.CompletedProcess[str]:
+    """Install the package where `python3` and `python3.15` are too old, and HOME is `checkout`."""
+    for name in ("python3", "python3.15"):
+        write_python(checkout / "bin" / name, (3, 11))
+    environment = {
+        "PATH": f"{checkout}/bin:{os.environ['PATH']}",
+        "HOME": str(checkout),
+        "REAL_PYTHON": sys.executable,
+    }
+    command = ["make", "--file", str(ROOT / "Makefile"), ".venv/.installed"]
+    return subprocess.run(command, cwd=checkout, env=environment, capture_output=True, text=True)
+
+
+def write_python(path: Path, version: tuple[int, int]) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(FAKE_PYTHON.replace("$VERSION", str(version)))
+    path.chmod(0o755)
+
+
+def test_python_of_readme_is_used_when_python3_is_too_old(checkout: Path) -> None:
+    installed = checkout / ".venvs/gossipcache/bin/python"
+    write_python(installed, (3, 15))
+    assert make_with_old_python3(checkout).returncode == 0
+    assert (checkout / ".venv/bin/python").readlink() == installed
+
+
+@pytest.mark.parametrize(("has_old_venv", "advice"), [(False, "README"), (True, "make clean")])
+def test_make_says_what_to_do_before_pip_runs_when_python_is_too_old(
+    checkout: Path, has_old_venv: bool, advice: str
+) -> None:
+    if has_old_venv:
+        write_python(checkout / ".venv/bin/python", (3, 11))
+    result = make_with_old_python3(checkout)
+    assert result.returncode == 2
+    assert advice in result.stderr
+    assert not (checkout / "calls").exists()

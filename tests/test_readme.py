@@ -53,7 +53,9 @@ def test_install_puts_command_on_path(tmp_path: Path) -> None:
     shutil.copytree(ROOT, source, ignore=shutil.ignore_patterns(".*"))
     commands = "\n".join(step.command for step in INSTALL)
     script = f"set -e\n{commands}\ncommand -v gossipcache"
-    output = run_shell(script, source, os.environ | {"HOME": str(tmp_path)}, timeout_s=600)
+    path = f"/usr/bin:{os.environ['PATH']}"  # The distribution's python3 is usually older.
+    environment = os.environ | {"HOME": str(tmp_path), "PATH": path}
+    output = run_shell(script, source, environment, timeout_s=600)
     assert output[-1] == f"{tmp_path}/.venvs/gossipcache/bin/gossipcache"
 
 
@@ -137,7 +139,7 @@ def test_examples_work_in_order_on_machines_that_have_only_sshd(tmp_path: Path) 
                 machines[step.machine], f"exec 2>&1; {step.command}"
             ).splitlines()
             assert not step.output or normalize(output) == normalize(step.output), output
-        (example,) = find_blocks(README, "python")
+        example, _ = find_blocks(README, "python")
         script = f"{example}print((path / 'config.json').read_text())"
         assert sender.run(sys.executable, "-W", "error", "-c", script).stdout == "{}\n"
 
@@ -161,7 +163,7 @@ def test_examples_work_in_order_on_machines_that_have_only_sshd(tmp_path: Path) 
 
 @pytest.mark.slow
 def test_python_example_returns_imported_file(tmp_path: Path, env: dict[str, str]) -> None:
-    (example,) = find_blocks(README, "python")
+    example, _ = find_blocks(README, "python")
     (tmp_path / "model").write_bytes(b"weights")
     env |= {"GOSSIPCACHE_HOME": str(tmp_path / "home"), "PYTHONPATH": str(ROOT)}
     try:
@@ -207,3 +209,18 @@ def test_explanations_name_existing_modules() -> None:
         and not any((base / path).exists() for base in (ROOT, ROOT / "gossipcache"))
     ]
     assert missing == []
+
+
+@pytest.mark.slow
+def test_snapshot_example_reads_a_batch(tmp_path: Path, env: dict[str, str]) -> None:
+    example, loader = find_blocks(README, "python")
+    (tmp_path / "model").touch()
+    (tmp_path / "images").mkdir()
+    (tmp_path / "images/cat.jpg").write_bytes(b"cat")
+    (tmp_path / "script.py").write_text(f"{example}{loader}print(paths, batch)")
+    try:
+        run_shell("gossipcache import images", tmp_path, env)
+        output = run_shell(f"{sys.executable} script.py", tmp_path, env)
+    finally:
+        run_shell("gossipcache node stop", tmp_path, env)
+    assert output == ["['cat.jpg'] (b'cat',)"]

@@ -178,7 +178,8 @@ def _warn_about_sole_copies(
         leaving_holders = [
             node for node in task.holders if _matches_any_selector(leaving, node.node, node.name)
         ]
-        if leaving_holders and len(leaving_holders) == task.copies:
+        # The scarcest part of a spread directory may be on any of its machines.
+        if leaving_holders and len(leaving_holders) >= task.copies:
             lost.append(task)
     if lost:
         options.warn(

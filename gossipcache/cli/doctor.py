@@ -374,11 +374,15 @@ def _check_paths(client: ControlClient) -> Iterator[DoctorFinding]:
 
 def _diagnose_task(client: ControlClient, task: TaskQuery) -> Iterator[DoctorFinding]:
     """Check a task's record, its schedulers and holders, and its last export."""
-    complete = set[str]()
+    states = dict[str, str]()
 
     def stat() -> str:
         found = client.send(StatRequest(task), timeout_s=ROUND_TRIP_TIMEOUT_S)
-        complete.update(holder.node for holder in found.holders if holder.complete)
+        for holder in found.holders:
+            if holder.complete:
+                states[holder.node] = "complete copy"
+            elif holder.size is not None:
+                states[holder.node] = f"{format_size(holder.size)} of it"
         return f"{format_size(found.size)}, {found.digest}"
 
     yield _run_check(f"entry {task.cid}", stat)
@@ -386,8 +390,7 @@ def _diagnose_task(client: ControlClient, task: TaskQuery) -> Iterator[DoctorFin
     for node in response.schedulers:
         yield _build_reachability_finding("scheduler", node, "reachable")
     for node in response.holders:
-        state = "complete copy" if node.id in complete else "partial copy"
-        yield _build_reachability_finding("content on", node, state)
+        yield _build_reachability_finding("content on", node, states.get(node.id, "partial copy"))
     failed = response.failed_export
     if failed is not None:
         detail = f"failed at {format_time(failed.at, time.time())}: {failed.message}"

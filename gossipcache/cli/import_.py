@@ -62,7 +62,6 @@ from gossipcache.requests import (
     ImportRequest,
 )
 lazy from gossipcache.client.commands.batches import import_files
-lazy from gossipcache.client.commands.spread.command import import_spread
 
 STDIN_CHUNK_BYTES = 1024 * 1024
 MAX_BATCH_FILES = 1000
@@ -108,8 +107,6 @@ def import_command(
         raise click.UsageError("missing argument 'PATH'")
     if request.if_digest not in (None, "none"):
         check_digest_format(request.if_digest)
-    if request.spread and (len(paths) > 1 or paths == ("-",)):
-        raise UsageError("cannot spread stdin or several paths", "pass one directory")
     _check_import_paths(paths, request.cid, path_filter)
     requests = _build_import_requests(paths, request, by_digest=by_digest)
     client = options.connect()
@@ -120,8 +117,6 @@ def import_command(
         if paths == ("-",):
             request = add_mask(requests[0], read_stream_mask(0))
             result = client.upload(request, _iter_stdin_chunks(bar), bar)
-        elif request.spread:
-            result = import_spread(client, requests[0], bar, path_filter)
         else:
             result = import_path(client, requests[0], bar, path_filter)
     _print_import_result(options, paths[0], requests[0], result)
@@ -247,7 +242,7 @@ def print_import_warnings(
     options: GlobalOptions, result: ImportResult, ttl_s: float | None
 ) -> None:
     """Print the warnings of an import that requested the TTL `ttl_s`."""
-    if ttl_s is not None and result.already_present and result.spread is None:
+    if ttl_s is not None and result.already_present:
         expires_at = result.expires_at
         if expires_at is None:
             options.notify("note: the entry does not expire because an earlier import had no --ttl")
@@ -257,13 +252,6 @@ def print_import_warnings(
         options.warn(
             f"skipped {format_truncated_list(result.skipped, MAX_PATHS_IN_WARNING)}: special files,"
             " partial downloads and node home directories cannot be imported"
-        )
-    if result.spread is not None and result.spread.leftover_names:
-        leftovers = result.spread.leftover_names
-        names = format_truncated_list(leftovers, MAX_PATHS_IN_WARNING)
-        options.warn(
-            f"kept {format_count(len(leftovers), 'name')} without a file in the directory: {names}",
-            f"to delete one, run {format_command('delete', leftovers[0], tag=result.tag)}",
         )
     for warning in result.warnings:
         options.warn(warning)
@@ -318,8 +306,8 @@ def _format_import_result(result: ImportResult, source: str | None) -> str:
     if result.already_present:
         summary = f"{name} is up to date: {size}"
     elif result.spread is not None:
-        count = result.spread.imported_files
-        summary = f"spread {name}: {size}, of which {count:,} imported in {result.seconds:.2f} s"
+        new = format_size(result.spread.imported_bytes)
+        summary = f"spread {name}: {size}, of which {new} is new, in {result.seconds:.2f} s"
     else:
         summary = f"imported {name}: {size} in {result.seconds:.2f} s"
     # Without --copies the node does not count other holders, so 1 is only a lower bound.

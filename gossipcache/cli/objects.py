@@ -76,7 +76,8 @@ def stat_command(options: GlobalOptions, /, task: TaskQuery, **fields: Any) -> N
     Checks that the first eight nodes with a copy are reachable. The exit code is 3 if NAME does not
     exist, and 4 if no copy is reachable. --json adds further details, such as the content's hash.
 
-    For a folder, the exit code is 4 unless every file in it has a reachable copy.
+    For a folder or a spread directory, the exit code is 4 unless every file in it has a reachable
+    copy.
     """
     request = StatRequest(task, **fields)
     try:
@@ -344,13 +345,17 @@ def _format_stat_result(info: StatResult) -> list[str]:
         fields.insert(1, ("path", info.path))
     if info.expires_at is not None:
         fields.append(("expires", format_utc(info.expires_at)))
+    if info.fewest_copies is not None:
+        fields.append(("fewest copies", str(info.fewest_copies)))
     for holder in info.holders:
-        state = "complete"
-        if not holder.complete:
+        label, state = "copy", "complete"
+        if not holder.complete and holder.size is not None:
+            label, state = "part", format_size(holder.size)
+        elif not holder.complete:
             state = f"{100 * holder.pieces // max(info.pieces, 1)}% downloaded"
         if not holder.reachable:
             state += ", unreachable"
-        fields.append(("copy", f"{holder.name} ({format_address(holder.address)}), {state}"))
+        fields.append((label, f"{holder.name} ({format_address(holder.address)}), {state}"))
     return format_fields(fields)
 
 

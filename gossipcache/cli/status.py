@@ -42,8 +42,9 @@ _SOCKET_REASONS = {
 def status_command(options: GlobalOptions, verbose: bool) -> None:
     """Show the machines, this one's disk and the running transfers.
 
-    CACHE is how much of its quota a machine uses. With over 32 machines, only the schedulers are
-    asked for that.
+    CACHE is how much of its quota a machine uses. Of that, imports, pins and required copies MUST
+    STAY, and the rest MAY GO when space is needed. With over 32 machines, only the schedulers are
+    asked for these.
 
     Anything that needs attention follows as a warning. The exit code is 4 if the node is not
     running. With --json, the details that -v shows are under 'node'.
@@ -112,10 +113,10 @@ def _format_machines(status: StatusResult, home: str | None) -> Iterator[str]:
         return format_state(member)
 
     # In a large cluster, the machines that need attention must not be the ones that are cut off.
-    def rank(member: MemberInfo) -> tuple[bool, int, str]:
+    def rank(member: MemberInfo) -> tuple[bool, float, str]:
         cache = status.caches.get(member.id)
-        percent = -1 if cache is None else _compute_percent_full(cache)
-        return describe(member) == "online", -percent, member.name
+        kept = -1 if cache is None else (cache.kept_bytes or 0) / max(cache.quota_bytes, 1)
+        return describe(member) == "online", -kept, member.name
 
     members = sorted(status.members, key=rank)
     shown = members[:MAX_MACHINES]
@@ -124,24 +125,24 @@ def _format_machines(status: StatusResult, home: str | None) -> Iterator[str]:
             member.name,
             format_address(member.address),
             describe(member),
-            _format_cache_size(status.caches.get(member.id)),
+            *_format_cache_size(status.caches.get(member.id)),
         )
         for member in shown
     ]
-    yield from format_table(("MACHINE", "ADDRESS", "STATE", "CACHE"), sorted(rows))
+    header = ("MACHINE", "ADDRESS", "STATE", "CACHE", "MUST STAY", "MAY GO")
+    yield from format_table(header, sorted(rows))
     if len(members) > len(shown):
         hint = adapt_to_shell("run 'gossipcache members'", home)
         yield f"and {len(members) - len(shown)} more; {hint}"
 
 
-def _compute_percent_full(cache: CacheSize) -> int:
-    return 100 * cache.store_bytes // max(cache.quota_bytes, 1)
-
-
-def _format_cache_size(cache: CacheSize | None) -> str:
+def _format_cache_size(cache: CacheSize | None) -> tuple[str, ...]:
     if cache is None:
-        return "-"
-    return f"{_compute_percent_full(cache)}% of {format_size(cache.quota_bytes)}"
+        return "-", "-", "-"
+    percent = 100 * cache.store_bytes // max(cache.quota_bytes, 1)
+    parts = (cache.kept_bytes, cache.evictable_bytes)
+    sizes = ("-" if size is None else format_size(size) for size in parts)
+    return f"{percent}% of {format_size(cache.quota_bytes)}", *sizes
 
 
 def _format_details(node: NodeStatus, local: _LocalState) -> list[str]:

@@ -1,9 +1,11 @@
 """Commands that list and maintain the cache: `ls`, `gc` and `verify`."""
 
 import time
+from collections.abc import Iterable, Sequence
 
 import click
 
+from gossipcache.cli.folder_totals import SizedName, format_totals, sum_by_folder
 from gossipcache.cli.options import (
     GlobalOptions,
     format_examples,
@@ -18,9 +20,18 @@ from gossipcache.cli.output import (
     format_table,
     format_task_name,
 )
+from gossipcache.client.commands.spread_listing import list_with_spread_files
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import IntegrityError, PartialFailure, from_code
-from gossipcache.model.results import ClusterEntry, ClusterTasks, GcResult, UsageRow, VerifyResult
+from gossipcache.model.results import (
+    ClusterEntry,
+    ClusterTasks,
+    DirectoryFile,
+    DiskUsage,
+    GcResult,
+    UsageRow,
+    VerifyResult,
+)
 from gossipcache.model.units import (
     format_age,
     format_count,
@@ -41,15 +52,20 @@ lazy from gossipcache.client.commands.maintenance import collect_garbage
 MAX_NAMES_IN_HINT = 3
 
 
-@click.command("ls", epilog=format_examples("ls models/", "ls --local", "ls models/llama --files"))
+@click.command(
+    "ls", epilog=format_examples("ls models/", "ls --local --totals", "ls models/llama --files")
+)
 @click.option("-l", "--local", is_flag=True, help="List what takes space on this node, and why.")
 @click.option("-a", "--all", is_flag=True, hidden=True, expose_value=False, help="The default.")
 @click.option("--files", is_flag=True, help="List the files in the directory with this name.")
+@click.option("--totals", is_flag=True, help="Print one row for each folder, largest first.")
 @click.option("-t", "--tag", default="", metavar="TAG", help="With --files, the directory's tag.")
 @no_start_option
 @global_options
 @click.argument("prefix", default="")
-def ls_command(options: GlobalOptions, local: bool, files: bool, tag: str, prefix: str) -> None:
+def ls_command(
+    options: GlobalOptions, *, local: bool, files: bool, totals: bool, tag: str, prefix: str
+) -> None:
     """List the cluster's files, or what takes space on this node.
 
     With PREFIX, list only the names that start with it. A mirrored model, image or bucket is one
@@ -60,6 +76,9 @@ def ls_command(options: GlobalOptions, local: bool, files: bool, tag: str, prefi
     is counted once.
 
     With --files, PREFIX is the complete name of a directory. Only its listing is downloaded.
+
+    With --totals, the rows are summed by the first folder after PREFIX, over all tags. Repeat the
+    command with a folder as PREFIX to look inside. The table has the 20 largest; --json has all.
     """
     if files and not prefix:
         raise click.UsageError("missing argument 'NAME'")
@@ -67,15 +86,38 @@ def ls_command(options: GlobalOptions, local: bool, files: bool, tag: str, prefi
         raise click.UsageError("--tag requires --files")
     client = options.connect()
     if files:
-        _print_files(options, client, TaskQuery(prefix, tag))
+        found = client.send(FilesRequest(TaskQuery(prefix, tag)))
+        if totals:
+            _print_totals(options, (SizedName(file.path, tag, file.size) for file in found), "")
+        else:
+            _print_files(options, found, prefix)
     elif local:
-        _print_usage(options, client, prefix)
+        usage = client.send(UsageRequest(prefix))
+        if totals:
+            rows = (SizedName(row.name, row.tag, row.disk_bytes) for row in usage.rows)
+            _print_totals(options, rows, prefix, size_heading="ON DISK")
+        else:
+            _print_usage(options, client, usage, prefix)
     else:
-        _print_cluster_listing(options, client.list_with_mirrored(prefix), prefix)
+        listing = list_with_spread_files(client, prefix)
+        if totals:
+            rows = (SizedName(entry.name, entry.tag, entry.size) for entry in listing.entries)
+            _print_totals(options, rows, prefix)
+        else:
+            _print_cluster_listing(options, listing, prefix)
+        _check_listing_is_complete(listing)
 
 
-def _print_usage(options: GlobalOptions, client: ControlClient, prefix: str) -> None:
-    usage = client.send(UsageRequest(prefix))
+def _print_totals(
+    options: GlobalOptions, rows: Iterable[SizedName], prefix: str, size_heading: str = "SIZE"
+) -> None:
+    totals = sum_by_folder(rows, prefix)
+    options.print_result({"totals": totals}, format_totals(totals, size_heading))
+
+
+def _print_usage(
+    options: GlobalOptions, client: ControlClient, usage: DiskUsage, prefix: str
+) -> None:
     header = ("NAME", "TAG", "ON DISK", "REASON", "LAST USED", "EXPIRES")
     total = ("total", "", format_size(sum(row.disk_bytes for row in usage.rows)), "", "", "")
     rows = [*map(_format_usage_row, usage.rows), total]
@@ -83,12 +125,11 @@ def _print_usage(options: GlobalOptions, client: ControlClient, prefix: str) -> 
     options.print_result(usage, format_table(header, rows), entries=entries)
 
 
-def _print_files(options: GlobalOptions, client: ControlClient, task: TaskQuery) -> None:
-    files = client.send(FilesRequest(task))
+def _print_files(options: GlobalOptions, files: Sequence[DirectoryFile], name: str) -> None:
     rows = [(file.path, format_size(file.size)) for file in files]
     options.print_result({"files": files}, format_table(("PATH", "SIZE"), rows))
     if not rows:
-        options.notify(f"{task.cid!r} is a single file or an empty directory")
+        options.notify(f"{name!r} is a single file or an empty directory")
 
 
 def _print_cluster_listing(options: GlobalOptions, listing: ClusterTasks, prefix: str) -> None:
@@ -100,6 +141,9 @@ def _print_cluster_listing(options: GlobalOptions, listing: ClusterTasks, prefix
         {"entries": listing.entries, "silent": listing.silent},
         format_table(header, (_format_cluster_row(task, now) for task in listing.entries)),
     )
+
+
+def _check_listing_is_complete(listing: ClusterTasks) -> None:
     unreachable = [node.name for node in listing.silent]
     if unreachable:
         raise PartialFailure(
@@ -202,7 +246,7 @@ def _format_usage_row(row: UsageRow) -> tuple[object, ...]:
 
 def _format_cluster_row(task: ClusterEntry, now: float) -> tuple[object, ...]:
     names = [node.name for node in task.holders]
-    more = task.copies - len(names)
+    more = max(0, task.copies - len(names))  # A spread directory is on more machines.
     publisher = format_machine_name(task.publisher.name, task.publisher.node)
     return (
         task.name,

@@ -3,6 +3,7 @@
 Each package imports only those below it:
 
 - `fsspec`: the file system for `gossipcache://` URLs.
+- `mount`: a snapshot as a FUSE file system.
 - `library`: `Cache`, `AsyncCache` and their files. Start here.
 - `commands`: the client side of each command, which the CLI shares with the library.
 - `checkouts`: the read-only copies that `Cache.get` returns.

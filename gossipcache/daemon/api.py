@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from gossipcache.daemon.handlers.call import ApiCall
 from gossipcache.daemon.handlers.request_body import decode_json_object
 from gossipcache.daemon.handlers.routes import HANDLERS
+from gossipcache.daemon.snapshots import SnapshotTables
 from gossipcache.errors import (
     GossipcacheError,
     NotPermitted,
@@ -48,9 +49,10 @@ class ControlApi:
         self, node: Node, home: Home, stop: Callable[[], None], low_limits: Mapping[str, int]
     ) -> None:
         self._node = node
-        self._home = home
+        self.home = home
         self._low_limits = dict(low_limits)
         self._stop = stop
+        self.snapshots = SnapshotTables(home.snapshots_path, node)
         self.active_requests = 0
         self.last_request_at = trio.current_time()
         self.request_received = trio.Event()
@@ -96,7 +98,7 @@ class ControlApi:
             action = request_type.action or f"call {request_type.route}"
             raise NotPermitted(
                 f"cannot {action}: the shared socket grants no administration",
-                f"run the command as root with `home={str(self._home.path)!r}`,"
+                f"run the command as root with `home={str(self.home.path)!r}`,"
                 " on the machine or in the container where the node runs",
             )
         has_json_body = http_request.method in ("POST", "PUT") and not request_type.has_raw_body
@@ -113,7 +115,14 @@ class ControlApi:
                 remaining_s = max(timeout_s - round(waited_s, 1), timeout_s / 2)
                 request = replace(request, timeout_s=remaining_s)
         call = ApiCall(
-            exchange, query, self._node, self._home, is_admin, self._stop, self._low_limits
+            exchange,
+            query,
+            self._node,
+            self.home,
+            self.snapshots,
+            is_admin,
+            self._stop,
+            self._low_limits,
         )
         result = HANDLERS[request_type](call, request)
         if isawaitable(result):

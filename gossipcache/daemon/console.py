@@ -1,19 +1,21 @@
 """The web console, served under `/ui/` on the gateway's port.
 
 The static files in `page/` contain no data. They load it from `/ui/api/`, which exposes the part of
-the control API that cannot reconfigure the node or the cluster.
+the control API that cannot reconfigure the node or the cluster, and the commands for folders.
 
 The page sends its token in the Authorization header. A browser download cannot set headers, so
-downloads submit a form to `/ui/save` instead.
+downloads submit a form to `/ui/save` instead. A browser rewrites each line break in a form as CRLF,
+so the page percent-encodes the field `path` once more.
 """
 
 import json
 from dataclasses import replace
 from importlib.resources import files
 from typing import Any
-from urllib.parse import parse_qsl
+from urllib.parse import parse_qsl, unquote
 
 from gossipcache.daemon.api import ControlApi
+from gossipcache.daemon.console_folders import FolderApi
 from gossipcache.errors import GossipcacheError, NotFound, NotPermitted, UsageError
 from gossipcache.gateway.auth import Permission, Token, current_token, require_authenticated
 from gossipcache.gateway.context import FrontendContext
@@ -65,6 +67,7 @@ class Console(Frontend):
     def __init__(self, api: ControlApi, shared: FrontendContext) -> None:
         super().__init__(shared)
         self._api = api
+        self._folders = FolderApi(api.home, self.objects.node.services.audit)
         self._assets = {
             file.name: (_CONTENT_TYPES[file.name.rpartition(".")[2]], file.read_bytes())
             for file in files("gossipcache.daemon").joinpath("page").iterdir()
@@ -96,6 +99,12 @@ class Console(Frontend):
                 # A browser removes the segments `.` and `..` from a path, even if they are escaped.
                 name = request.query.get("name", "")
                 await self._forward_to_api(exchange, path=("v1", "entries", name, *more))
+            case ("api", "folder") if request.method == "GET":
+                await self._folders.stat(exchange)
+            case ("api", "folder") if request.method == "DELETE":
+                await self._folders.delete(exchange)
+            case ("api", "folder", "push") if request.method == "POST":
+                await self._folders.push(exchange)
             case ("save",) if request.method == "POST":
                 await self._handle_download(exchange)
             case () if request.path == ("",) or not request.has_trailing_slash:
@@ -127,7 +136,7 @@ class Console(Frontend):
         path = ("v1", "entries", fields.get("name", ""), "content")
         query: tuple[tuple[str, str], ...] = (("tag", fields.get("tag", "")),)
         if "path" in fields:
-            query += (("path", fields["path"]), ("sparse", "true"))
+            query += (("path", unquote(fields["path"])), ("sparse", "true"))
         await self._forward_to_api(exchange, method="GET", path=path, query_items=query)
 
     async def _forward_to_api(self, exchange: Exchange, **changes: Any) -> None:

@@ -22,6 +22,7 @@ from gossipcache.httpd.server import HttpServer
 from gossipcache.model.ids import Address
 from gossipcache.node.node import Node
 from gossipcache.requests import Role
+from gossipcache.system.concurrency import supervise
 from gossipcache.system.text import read_typed_text
 lazy from gossipcache.daemon.console import Console
 lazy from gossipcache.gateway.server import Gateway
@@ -56,6 +57,7 @@ class ControlServer:
         low_limits: Mapping[str, int] = MappingProxyType({}),
     ) -> None:
         self._home = home
+        self._metrics = node.services.metrics
         self.api = ControlApi(node, home, stop, low_limits)
 
     async def serve(
@@ -71,6 +73,10 @@ class ControlServer:
         """
         try:
             async with trio.open_nursery() as nursery:
+                await self.api.snapshots.restore()
+                nursery.start_soon(
+                    supervise, self._metrics, "snapshot loop", self.api.snapshots.run
+                )
                 max_connections = _limit_connections(MAX_LOCAL_CONNECTIONS)
                 if shared is not None:
                     max_per_user = max(1, max_connections // SHARED_SOCKET_LIMIT_DIVISOR)
@@ -96,11 +102,11 @@ class ControlServer:
         await nursery.start(partial(server.serve, listener, is_unix_socket=True))
 
     async def wait_idle(self, idle_s: float) -> None:
-        """Wait until no request has been active for `idle_s` seconds."""
+        """Wait until no request has been active, and no snapshot open, for `idle_s` seconds."""
         with trio.move_on_after(FIRST_REQUEST_GRACE_S):
             await self.api.request_received.wait()
         while True:
-            if self.api.active_requests:
+            if self.api.active_requests or self.api.snapshots.has_tables:
                 self.api.last_request_at = trio.current_time()
             deadline = self.api.last_request_at + idle_s
             if trio.current_time() >= deadline:

@@ -8,6 +8,8 @@ Every order puts the zones with the fewest copies first.
   failures destroy any file of it (Cidon et al., "Copysets", 2013).
 - `BoundedPlacement` gives each machine a share of a dataset that is proportional to its room
   (Mirrokni et al., "Consistent Hashing with Bounded Loads", 2018).
+- `RotatingPlacement` does the same for files that arrive one by one, from any number of writers
+  (Waldspurger and Weihl, "Stride Scheduling", 1995).
 """
 
 import hashlib
@@ -98,6 +100,86 @@ class BoundedPlacement:
     def _load(self, machine: StorageMachine, size: int) -> float:
         """Return the fraction of its room that a machine would use with `size` bytes more."""
         return (self.added_bytes[machine.id] + size) / max(1, machine.room_bytes)
+
+
+class RotatingPlacement:
+    """One writer's assignment of files to machines, which take turns in proportion to their room.
+
+    Among machines that are about equally due, a writer starts with its own and goes on in the order
+    of their ids. So writers that work at the same time do not all choose the emptiest machine.
+    """
+
+    def __init__(self) -> None:
+        self.machines: list[StorageMachine] = []
+        self._added_bytes = Counter[str]()
+        """What has been assigned to each machine since `update`."""
+        self._passes: dict[str, float] = {}
+        """The sum of the fractions of its room that each machine was given. The lowest is due."""
+
+    def update(self, machines: Sequence[StorageMachine]) -> None:
+        """Take new figures for the room. The machines keep their turns."""
+        own_id = next((item.id for item in machines if item.is_local), "")
+        self.machines = sorted(machines, key=lambda item: (item.id < own_id, item.id))
+        self._added_bytes.clear()
+        first = min(self._passes.values(), default=0.0)
+        self._passes = {item.id: self._passes.get(item.id, first) for item in machines}
+
+    @property
+    def filled_fraction(self) -> float:
+        """How much of all room has been assigned since `update`."""
+        return self._added_bytes.total() / max(1, sum(item.room_bytes for item in self.machines))
+
+    def get_room_bytes(self, machine: StorageMachine) -> int:
+        return max(0, machine.room_bytes - self._added_bytes[machine.id])
+
+    def has_room_elsewhere(self, size: int) -> bool:
+        return any(size <= self.get_room_bytes(item) for item in self.machines if not item.is_local)
+
+    def assign(
+        self, size: int, count: int, transit_bytes: int, held_bytes: Mapping[str, int] = {}
+    ) -> list[StorageMachine]:
+        """Return `count` machines for a file, or fewer if no more have room.
+
+        Args:
+            transit_bytes: The room to leave on the local machine, unless no other can take the
+                file. It is then chosen whatever its room, because its store has the last word.
+            held_bytes: The space that the file replaces, by machine. Those machines come first.
+        """
+
+        def get_needed_bytes(machine: StorageMachine) -> int:
+            return max(0, size - held_bytes.get(machine.id, 0))
+
+        def fits(machine: StorageMachine) -> bool:
+            spared_bytes = transit_bytes if machine.is_local and machine.id not in held_bytes else 0
+            return get_needed_bytes(machine) + spared_bytes <= self.get_room_bytes(machine)
+
+        chosen: list[StorageMachine] = []
+        candidates = list(filter(fits, self.machines))
+        while candidates and len(chosen) < count:
+            copies_by_zone = Counter(item.zone for item in chosen)
+            ranks = [(item.id not in held_bytes, copies_by_zone[item.zone]) for item in candidates]
+            best = min(ranks)
+            eligible = [item for item, rank in zip(candidates, ranks, strict=True) if rank == best]
+            chosen.append(self._choose_due(eligible, size))
+            candidates.remove(chosen[-1])
+        if len(chosen) < count:
+            chosen += [item for item in self.machines if item.is_local and item not in chosen]
+        # A machine that was passed over for lack of room must not take every file once it has some.
+        floor = min((self._passes[item.id] for item in (*chosen, *candidates)), default=0.0)
+        self._passes = {key: max(value, floor) for key, value in self._passes.items()}
+        for machine in chosen:
+            self._passes[machine.id] += self._get_stride(machine, get_needed_bytes(machine))
+            self._added_bytes[machine.id] += get_needed_bytes(machine)
+        return chosen
+
+    def _choose_due(self, machines: Sequence[StorageMachine], size: int) -> StorageMachine:
+        """Return the first machine that is within half a turn of the one that is most due."""
+        passes, stride = self._passes, partial(self._get_stride, size=size)
+        limit = min(passes[item.id] + 1.5 * stride(item) for item in machines)
+        return next(item for item in machines if passes[item.id] + stride(item) <= limit)
+
+    def _get_stride(self, machine: StorageMachine, size: int) -> float:
+        return max(1, size) / max(1, size, self.get_room_bytes(machine))
 
 
 def _get_node_id(machine: StorageMachine) -> NodeId:

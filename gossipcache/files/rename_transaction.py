@@ -12,8 +12,9 @@ from pathlib import PurePath
 from gossipcache.errors import Conflict, GossipcacheError
 from gossipcache.files.dir_handles import DirHandleCache, PathParts
 from gossipcache.files.output_options import OutputOptions
+from gossipcache.system.accelerators import is_refusal
 from gossipcache.system.chunks import CHUNK_BYTES, has_same_bytes, read_chunks
-from gossipcache.system.filesystem import RENAMEAT2_UNSUPPORTED_ERRNOS, Disk, DiskFile, FileStat
+from gossipcache.system.filesystem import Disk, DiskFile, FileStat
 
 FILE_EXISTS_HINT = "add `overwrite=True` to replace it, or choose another output path"
 
@@ -90,7 +91,7 @@ class RenameTransaction:
         except OSError as error:
             if error.errno == errno.EBUSY:
                 self._mounted.append((staged, target))
-            elif error.errno in RENAMEAT2_UNSUPPORTED_ERRNOS:
+            elif is_refusal(error):
                 self.dirs.rename(staged, target, "replace")
             else:
                 raise

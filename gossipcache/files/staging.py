@@ -3,7 +3,6 @@
 This is the second step of `atomic_write`. Nobody else can reach an entry until it is committed.
 """
 
-import errno
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 from contextlib import closing, suppress
 from dataclasses import KW_ONLY, dataclass
@@ -16,18 +15,11 @@ from gossipcache.files.output_modes import OutputModes
 from gossipcache.files.output_options import DEFAULT_ATTRIBUTES, FileAttributes
 from gossipcache.files.staging_dirs import STAGED_ENTRY_PREFIX, StagingDirs
 from gossipcache.model.modes import split_mask
-from gossipcache.system.filesystem import (
-    LINK_UNSUPPORTED_ERRNOS,
-    DirHandle,
-    Disk,
-    DiskFile,
-    FileStat,
-)
+from gossipcache.system.accelerators import is_link_refusal
+from gossipcache.system.filesystem import DirHandle, Disk, DiskFile, FileStat
 lazy from gossipcache.protocol.listing import FileEntry
 
 _MIN_BULK_SYNC_COUNT = 33
-_NO_LINK_ERRNOS = LINK_UNSUPPORTED_ERRNOS | {errno.EXDEV, errno.EACCES, errno.ENOENT}
-"""Errors from link(2) after which we fall back to copying."""
 
 
 @dataclass(eq=False)
@@ -111,7 +103,7 @@ class StagedEntries:
                 directory.apply_inherited_access(existing, name)
             directory.link(existing, name)
         except OSError as error:
-            if error.errno not in _NO_LINK_ERRNOS:
+            if not is_link_refusal(error):
                 raise
             if attributes is not None and directory.stat(name):
                 directory.remove(name)  # The probe for the access has stayed behind.

@@ -6,6 +6,7 @@ cost the user a file, so it is synced, and its damage is reported.
 
 import os
 import time
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path, PurePath
@@ -14,13 +15,16 @@ import msgspec
 from blake3 import blake3
 from msgspec.structs import replace
 
-from gossipcache.files.stat_cache import UNKNOWN_PATHS, StatCache
+from gossipcache.files.stat_cache import UNKNOWN_PATHS, CachedFile, StatCache
 from gossipcache.home.default_home import find_checkout_root, list_checkout_roots
 from gossipcache.home.directory import Home
 from gossipcache.home.private_files import make_private_directories, write_private_file
+from gossipcache.system.packed import PackedMap, append_map, find_container
 from gossipcache.system.paths import is_present, read_if_present
 
 MAX_UNUSED_S = 30 * 86400
+MAX_UNPACKED_BYTES = 2**21
+"""A cache of this size has about 30,000 files, and takes five times as much as objects."""
 _CHECKSUM_BYTES = 32
 _MAX_EXAMINED_CACHES = 1000
 """Each exported single file has a cache, so there may be too many to examine at every save."""
@@ -44,6 +48,28 @@ class StatCacheFile:
     def save(self, cache: StatCache) -> OSError | None:
         """Save `cache`, or return the error of the disk. The old file is then intact."""
         return _write(self._path, cache, sync=False)
+
+    def load_packed(self) -> tuple[StatCache, Mapping[bytes, CachedFile]]:
+        """Like `load`, but return the `files` separately. If they are many, they stay encoded."""
+        with suppress(OSError, msgspec.DecodeError):
+            body = _read_body(self._path) or memoryview(b"")
+            if len(body) <= MAX_UNPACKED_BYTES:
+                cache = msgspec.msgpack.decode(body, type=StatCache)
+                return replace(cache, files={}), cache.files
+            files = find_container(body, 0)
+            cache = msgspec.msgpack.decode(files.encode_struct_without_items(), type=StatCache)
+            return cache, PackedMap(CachedFile, files)
+        return StatCache(), {}
+
+    def save_packed(
+        self, cache: StatCache, files: Iterable[tuple[bytes, CachedFile]]
+    ) -> OSError | None:
+        """Like `save`, with `files` in place of those of `cache`. Each is encoded as it comes."""
+        old = find_container(msgspec.msgpack.encode(cache), 0)
+        data = bytearray(_CHECKSUM_BYTES) + old.data[: old.start]
+        append_map(data, files)
+        data += old.data[old.stop :]
+        return _write_with_checksum(self._path, data, sync=False)
 
 
 class DeleteRecordFile:
@@ -108,21 +134,33 @@ def _derive_key(directory: PurePath | str) -> str:
 
 def _read(path: Path) -> StatCache | None:
     """Return None if the file is missing. Raises `OSError`, or `DecodeError` if it is damaged."""
+    body = _read_body(path)
+    return None if body is None else msgspec.msgpack.decode(body, type=StatCache)
+
+
+def _read_body(path: Path) -> memoryview | None:
+    """Like `_read`, but only verify the checksum, and return what follows it."""
     data = read_if_present(path)
     if not data and not is_present(path):
         return None
-    checksum, body = data[:_CHECKSUM_BYTES], data[_CHECKSUM_BYTES:]
+    checksum, body = data[:_CHECKSUM_BYTES], memoryview(data)[_CHECKSUM_BYTES:]
     if blake3(body).digest() != checksum:
         raise msgspec.DecodeError("wrong checksum")
-    return msgspec.msgpack.decode(body, type=StatCache)
+    return body
 
 
 def _write(path: Path, cache: StatCache, *, sync: bool) -> OSError | None:
-    """Write a file, and remove its siblings that are no longer used."""
-    body = msgspec.msgpack.encode(cache)
+    data = bytearray(_CHECKSUM_BYTES)
+    msgspec.msgpack.Encoder().encode_into(cache, data, _CHECKSUM_BYTES)
+    return _write_with_checksum(path, data, sync=sync)
+
+
+def _write_with_checksum(path: Path, data: bytearray, *, sync: bool) -> OSError | None:
+    """Fill in the checksum at the start of `data`, write it, and remove unused sibling files."""
+    data[:_CHECKSUM_BYTES] = blake3(memoryview(data)[_CHECKSUM_BYTES:]).digest()
     try:
         make_private_directories(path.parent)
-        write_private_file(path, blake3(body).digest() + body, sync=sync)
+        write_private_file(path, data, sync=sync)
     except OSError as error:
         return error
     with suppress(OSError):

@@ -77,7 +77,7 @@ def open_private_file(path: Path, flags: int) -> int:
     return descriptor
 
 
-def write_private_file(path: Path, data: bytes, *, sync: bool = True) -> None:
+def write_private_file(path: Path, data: bytes | bytearray, *, sync: bool = True) -> None:
     """Write a file atomically, with mode 0600. With `sync`, it is durable too."""
     # The name is random because thread ids repeat across the hosts that share a directory.
     staged = path.with_name(f".{path.name}.{os.urandom(4).hex()}")

@@ -9,7 +9,7 @@ from pathlib import Path
 lazy import grp
 lazy import pwd
 
-from gossipcache.errors import NodeUnreachable, NotPermitted
+from gossipcache.errors import NodeNotRunning, NodeUnreachable, NotPermitted
 from gossipcache.home.directory import SYSTEM_SOCKET, Home
 lazy from gossipcache.home.autostart_block import find_autostart_obstacle
 lazy from gossipcache.home.identity import is_member
@@ -47,13 +47,13 @@ def explain_missing_node(home: Home) -> NodeUnreachable:
         obstacle = find_autostart_obstacle(home)
         if obstacle:
             message += f", and it does not start by itself because {obstacle}"
-        return NodeUnreachable(message)
+        return NodeNotRunning(message)
     if os.path.lexists(SYSTEM_SOCKET) and not can_use_system_socket(home):
         return NodeUnreachable(
             "cannot use the system-wide node: it is reserved for the members of its group",
             f"{_explain_how_to_get_access()}, or {_OWN_NODE_HINT}",
         )
-    return NodeUnreachable(
+    return NodeNotRunning(
         "the system-wide node is not running",
         f"run 'systemctl start gossipcache' as root, or {_OWN_NODE_HINT}",
     )

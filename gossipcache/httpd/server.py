@@ -29,6 +29,7 @@ from gossipcache.httpd.connection import (
 )
 from gossipcache.httpd.exchange import Exchange, parse_request
 from gossipcache.httpd.ndjson import encode_error_line
+from gossipcache.system.accelerators import advise_socket
 from gossipcache.system.bug_report import convert_exception
 from gossipcache.system.concurrency import leaf_exceptions
 from gossipcache.system.fd_passing import MAX_FDS, get_peer_uid
@@ -112,8 +113,11 @@ class HttpServer:
             close_in_forked_children(stream.socket)
             user = None
             if is_unix_socket:
-                stream.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, UNIX_SEND_BUFFER_BYTES)
+                advise_socket(stream, socket.SOL_SOCKET, socket.SO_SNDBUF, UNIX_SEND_BUFFER_BYTES)
                 user = get_peer_uid(stream.getsockopt)
+            else:  # A client may pause for any time, so only probes show that its machine is gone.
+                advise_socket(stream, socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+                advise_socket(stream, socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, int(IDLE_TIMEOUT_S))
             slots = self._limiters.setdefault(user, ConnectionLimiter(self.max_connections))
             connection = ServerConnection(
                 stream, is_unix_socket, slots, self._unauthenticated, self.tls

@@ -96,7 +96,7 @@ class PathFilter(Struct, frozen=True, omit_defaults=True):
     def check_misses(
         self,
         root: PurePath,
-        selected: Collection[str],
+        selected: Iterable[str],
         excluded: Collection[str],
         is_root: Callable[[str], bool] = lambda _path: False,
     ) -> None:
@@ -105,7 +105,8 @@ class PathFilter(Struct, frozen=True, omit_defaults=True):
         For example, a shell completes `project/.env`, and tar and rsync understand it.
 
         Args:
-            selected: The paths that this filter has selected in the directory `root`.
+            selected: The paths that this filter has selected in the directory `root`. They may be
+                iterated over several times.
             excluded: The paths that it has not. A directory may stand for all that is in it.
             is_root: Tells whether a path leads to `root` under another name.
         """

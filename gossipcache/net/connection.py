@@ -388,7 +388,7 @@ class _Handshake:
         scope.relative_deadline = HANDSHAKE_TIMEOUT_S
         if secured.purpose == "upload":
             self._is_client = not is_dialler
-        secured.stream.may_compress = params.may_compress
+        secured.stream.may_compress = params.may_compress and secured.allows_compression
         stream = self._stream = params.security.stream_class(
             secured.stream,
             params.metrics,

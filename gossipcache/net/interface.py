@@ -37,6 +37,8 @@ class SecureSession:
     public_key: PublicKey
     """Empty for a joining node, which has no certificate yet."""
     admitted: NodeClaims | None
+    allows_compression: bool = True
+    """False if the side that receives the pieces could not expand them."""
 
 
 class TransportSecurity(Protocol):

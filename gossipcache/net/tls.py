@@ -26,6 +26,7 @@ from gossipcache.net.tls_stream import TlsStream
 from gossipcache.net.websocket import WebSocketStream
 from gossipcache.protocol.messages.rpc import ConnectionPurpose
 from gossipcache.protocol.signing import Identity
+from gossipcache.system.compression import has_zstandard
 from gossipcache.system.disk import create_memory_file
 from gossipcache.system.env import ByteStream, Env
 from gossipcache.system.tcp_stream import TcpStream
@@ -39,6 +40,9 @@ _ALPN_CONTROL, _ALPN_JOIN = "gossipcache/1", "gossipcache-join/1"
 _ALPN_PIECES, _ALPN_CLEAR_PIECES = "gossipcache-pieces/1", "gossipcache-clear-pieces/1"
 _ALPN_UPLOAD, _ALPN_CLEAR_UPLOAD = "gossipcache-upload/1", "gossipcache-clear-upload/1"
 """ALPN IDs (RFC 7301), which select the purpose, the encryption and the protocol version."""
+_ALPN_UNCOMPRESSED_PIECES = "gossipcache-uncompressed-pieces/1"
+_ALPN_UNCOMPRESSED_UPLOAD = "gossipcache-uncompressed-upload/1"
+"""The sender of pieces always offers these, and their receiver only if it lacks Zstandard."""
 _PURPOSE_BY_ALPN: dict[str | None, ConnectionPurpose] = {
     _ALPN_CONTROL: "control",
     _ALPN_JOIN: "join",
@@ -46,6 +50,8 @@ _PURPOSE_BY_ALPN: dict[str | None, ConnectionPurpose] = {
     _ALPN_CLEAR_PIECES: "pieces",
     _ALPN_UPLOAD: "upload",
     _ALPN_CLEAR_UPLOAD: "upload",
+    _ALPN_UNCOMPRESSED_PIECES: "pieces",
+    _ALPN_UNCOMPRESSED_UPLOAD: "upload",
 }
 
 
@@ -102,7 +108,8 @@ class TlsSecurity(DatagramCipher):
         return await self._finish_handshake(tls, raw, "acceptor")
 
     async def _finish_handshake(self, tls: TlsStream, raw: ByteStream, side: Side) -> SecureSession:
-        purpose = _PURPOSE_BY_ALPN.get(tls.ssl_object.selected_alpn_protocol())
+        protocol = tls.ssl_object.selected_alpn_protocol()
+        purpose = _PURPOSE_BY_ALPN.get(protocol)
         certificate = tls.ssl_object.getpeercert(binary_form=True)
         if purpose is None:
             if certificate is not None:
@@ -119,7 +126,8 @@ class TlsSecurity(DatagramCipher):
         stream: ByteStream = tls
         if purpose in ("pieces", "upload"):
             stream = await self._switch_to_aead(tls, raw, side)
-        return SecureSession(stream, purpose, key, admitted)
+        is_uncompressed = protocol in (_ALPN_UNCOMPRESSED_PIECES, _ALPN_UNCOMPRESSED_UPLOAD)
+        return SecureSession(stream, purpose, key, admitted, allows_compression=not is_uncompressed)
 
     async def _ensure_ssl_contexts(self) -> _SslContexts:
         """Return the SSL contexts, creating them on first use."""
@@ -152,13 +160,20 @@ class TlsSecurity(DatagramCipher):
         allow_cleartext = not self.trust.cluster.requires_admission or (
             policy and policy.encryption == "off"
         )
-        piece_protocols = [_ALPN_CLEAR_PIECES, _ALPN_PIECES] if allow_cleartext else [_ALPN_PIECES]
-        upload_protocols = [_ALPN_CLEAR_UPLOAD, _ALPN_UPLOAD] if allow_cleartext else [_ALPN_UPLOAD]
-        contexts.server.set_alpn_protocols(
-            [*piece_protocols, *upload_protocols, _ALPN_CONTROL, _ALPN_JOIN]
-        )
-        contexts.pieces.set_alpn_protocols(piece_protocols)
-        contexts.upload.set_alpn_protocols(upload_protocols)
+        # The server picks the first of its own list that the client has too.
+        pieces = [_ALPN_CLEAR_PIECES, _ALPN_UNCOMPRESSED_PIECES, _ALPN_PIECES]
+        upload = [_ALPN_CLEAR_UPLOAD, _ALPN_UNCOMPRESSED_UPLOAD, _ALPN_UPLOAD]
+        if not allow_cleartext:
+            pieces.remove(_ALPN_CLEAR_PIECES)
+            upload.remove(_ALPN_CLEAR_UPLOAD)
+        accepted = [*pieces, *upload, _ALPN_CONTROL, _ALPN_JOIN]
+        # We receive on the uploads that we accept, and the pieces that we dial.
+        if has_zstandard():
+            accepted.remove(_ALPN_UNCOMPRESSED_UPLOAD)
+            pieces.remove(_ALPN_UNCOMPRESSED_PIECES)
+        contexts.server.set_alpn_protocols(accepted)
+        contexts.pieces.set_alpn_protocols(pieces)
+        contexts.upload.set_alpn_protocols(upload)
 
     async def _switch_to_aead(self, tls: TlsStream, raw: ByteStream, side: Side) -> ByteStream:
         """Exchange key material inside TLS, shut TLS down, and return the stream for pieces.

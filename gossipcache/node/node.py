@@ -4,7 +4,7 @@ An operation is a method of `Node` if that adds metrics, progress or warnings to
 gateways share it with the control API. Any other is called on its service, in `Node.services`.
 """
 
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, Concatenate
@@ -19,6 +19,7 @@ from gossipcache.errors import (
     NodeUnreachable,
     NoSpace,
     ScratchFileRequired,
+    UsageError,
     normalize_error,
 )
 from gossipcache.model.config import NodeConfig
@@ -208,7 +209,8 @@ class Node:
     ) -> ImportResult:
         """Import an open file or a stream, and warn if other members cannot reach this node.
 
-        See `commands.import_.import_file` for `finalize` and `spool_key`.
+        See `commands.import_.import_file` for `finalize` and `spool_key`. Without these options
+        and `progress`, bytes are batched with concurrent imports.
         """
         with time_command(self.metrics, "import"):
             work = partial(
@@ -218,7 +220,14 @@ class Node:
                 finalize=finalize,
                 spool_key=spool_key,
             )
-            result = await run_with_progress(progress, work)
+            if request.spread and request.is_tree:
+                if not isinstance(source, AsyncIterator):
+                    raise UsageError("invalid request: a spread directory comes as one stream")
+                work = partial(self.services.spread_importer.import_directory, request, source)
+            if isinstance(source, bytes) and not (finalize or spool_key or progress):
+                result = await self.services.importer.import_bytes(request, source)
+            else:
+                result = await run_with_progress(progress, work)
         warning = await self.services.health.probe_for_reachability_warning()
         return replace(result, warnings=(*result.warnings, warning)) if warning else result
 
@@ -255,9 +264,10 @@ class Node:
         """
         with time_command(self.metrics, "delete"):
             deleter = self.services.mirrored if or_mirrored else self.services.deleter
-            result = await deleter.delete(request)
+            delete = partial(deleter.delete, request)
             if not request.local:
-                return result
+                return await delete()
+            result = await self.services.local_deleter.delete(request, delete)
             return replace(result, unpinned=await self.services.pins.discard(request.task.task_id))
 
     async def delete_many(

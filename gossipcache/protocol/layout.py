@@ -12,13 +12,16 @@ is part of the blob's id, so a manifest cannot give a verified blob another layo
 """
 
 import heapq
-from collections.abc import Sequence
+import math
+from array import array
+from collections.abc import Iterable
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from typing import Protocol
 
 from blake3 import blake3
 
+from gossipcache.errors import ProtocolError
 from gossipcache.protocol.blob import (
     LEAF_BYTES,
     MAX_SEGMENTS,
@@ -57,45 +60,53 @@ class _Span:
 
 
 class Layout:
-    """The positions of a directory's files. A `leaf_size` of 0 stands for a stream without gaps."""
+    """The positions of a directory's files. A `leaf_size` of 0 stands for a stream without gaps.
 
-    def __init__(self, files: Sequence[SizedFile], listing_size: int, leaf_size: int) -> None:
-        self.offsets: list[int] = []
+    It iterates over `files` twice. Raises `ProtocolError` if an offset exceeds 64 bits.
+    """
+
+    def __init__(self, files: Iterable[SizedFile], listing_size: int, leaf_size: int) -> None:
+        self.offsets = array("Q")
         """The offset of each of `files`."""
         self.size = listing_size
         """The total size of the listing, the files and their padding."""
         self._leaf_size = leaf_size
         self._spans: list[_Span] = []
-        if is_padded(sum(file.size for file in files), leaf_size):
-            self._place_in_spans(files)
-            return
+        totals = accumulate(file.size for file in files)
+        min_padded_bytes = _find_min_padded_size(leaf_size)
+        try:
+            if any(total >= min_padded_bytes for total in totals):
+                self._place_in_spans(files)
+            else:
+                self.offsets.extend(accumulate((file.size for file in files), initial=self.size))
+                self.size = self.offsets.pop()
+        except OverflowError as error:
+            raise ProtocolError("invalid listing: its files are too large") from error
+
+    def _place_in_spans(self, files: Iterable[SizedFile]) -> None:
+        leaf_size, end, append = self._leaf_size, self.size, self.offsets.append
+        min_run_bytes = MIN_RUN_LEAVES * leaf_size
+        min_large_bytes = _find_min_padded_size(leaf_size)
+        rank_limit, hasher, run = _find_rank_limit(min_run_bytes), blake3(), None
         for file in files:
-            self._place(file)
-
-    def _place(self, file: SizedFile) -> None:
-        self.offsets.append(self.size)
-        self.size += file.size
-
-    def _pad(self) -> None:
-        self.size += -self.size % self._leaf_size
-
-    def _place_in_spans(self, files: Sequence[SizedFile]) -> None:
-        min_run_bytes = MIN_RUN_LEAVES * self._leaf_size
-        span = None
-        for file in files:
-            if not file.size:
-                self._place(file)
+            size = file.size
+            if not size:
+                append(end)
                 continue
-            is_large = is_padded(file.size, self._leaf_size)
-            if span is None or is_large or span.is_file or span.rank is not None:
-                self._pad()
-                span = _Span(self.size, self.size, is_large)
-                self._spans.append(span)
-            self._place(file)
-            span.end = self.size
-            if not is_large and is_run_boundary(file, span.end - span.start, min_run_bytes):
-                span.rank = _compute_rank(file)
-        self._pad()
+            is_large = size >= min_large_bytes
+            if run is None or is_large:
+                end += -end % leaf_size
+                run = _Span(end, end, is_large)
+                self._spans.append(run)
+            append(end)
+            run.end = end = end + size
+            if is_large:
+                run = None
+            elif end - run.start >= min_run_bytes:  # `is_run_boundary`, at half the cost.
+                rank = _compute_rank(file, hasher)
+                if rank < rank_limit:
+                    run.rank, run = rank, None
+        self.size = end + -end % leaf_size
 
     def choose_segments(self) -> SegmentExtents:
         """Return the value of `Manifest.segments`: large files first, and then groups of runs."""
@@ -128,16 +139,27 @@ class Layout:
 
 def is_padded(size: int, leaf_size: int) -> bool:
     """Return whether a directory's files of `size` bytes, or one such file, get padding."""
+    return size >= _find_min_padded_size(leaf_size)
+
+
+def _find_min_padded_size(leaf_size: int) -> float:
     # Even smaller leaves are the full ones of a simulation, which scales everything down.
     is_divided = MIN_TREE_LEAF_BYTES <= leaf_size < LEAF_BYTES
-    return not is_divided and 0 < MIN_SEGMENT_LEAVES * leaf_size <= size
+    return math.inf if is_divided or not leaf_size else MIN_SEGMENT_LEAVES * leaf_size
 
 
 def is_run_boundary(file: SizedFile, run_bytes: int, min_run_bytes: int) -> bool:
     """Return whether a run ends after `file`, which is not empty and brings it to `run_bytes`."""
-    return run_bytes >= min_run_bytes and _compute_rank(file) < 2**64 // min_run_bytes
+    if run_bytes < min_run_bytes:
+        return False
+    return _compute_rank(file, blake3()) < _find_rank_limit(min_run_bytes)
 
 
-def _compute_rank(file: SizedFile) -> int:
+def _find_rank_limit(min_run_bytes: int) -> int:
+    return 2**64 // min_run_bytes
+
+
+def _compute_rank(file: SizedFile, hasher: blake3) -> int:
     """Return a pseudorandom number. A file's chance of a low one is proportional to its size."""
-    return int.from_bytes(blake3(file.path).digest(8), "big") // file.size
+    hasher.reset()  # Creating a hasher takes as long as hashing a path.
+    return int.from_bytes(hasher.update(file.path).digest(8), "big") // file.size

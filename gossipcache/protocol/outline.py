@@ -15,7 +15,9 @@ class Outline(Struct, frozen=True, kw_only=True):
     task: TaskQuery
     """Selects this version, even if the name is replaced meanwhile."""
     blob: BlobInfo
-    leaf_digests: bytes
+    is_spread: bool = False
+    """If so, the offsets refer to the shards, and there are no leaves, pieces or complete copy."""
+    leaf_digests: bytes = b""
     listing: bytes
     """Encoded, and verified by the node. A single file has a listing too, but not in `result`."""
     blob_offsets: tuple[int, ...]
@@ -32,11 +34,11 @@ class Outline(Struct, frozen=True, kw_only=True):
     """Set for a single file whose name or query pins a digest that the node has not verified."""
 
     # The state of the cache
-    is_cached: bool
+    is_cached: bool = False
     """Whether the node has a complete copy."""
-    cached_pieces: bytes
+    cached_pieces: bytes = b""
     """The bitmap of the pieces that the node has, in this version or in another."""
-    store_bytes: int
+    store_bytes: int = 0
     """The space that the cache needs for the rest of the blob."""
     has_room: bool = False
     """Whether it has that space without evicting anything."""

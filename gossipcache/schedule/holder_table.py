@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from math import inf
 
-from gossipcache.model.ids import BlobId, NodeId, TaskId, is_internal
+from gossipcache.model.ids import BlobId, NodeId, TaskId, is_internal, is_shard
 from gossipcache.protocol.manifest import Manifest, SignedManifest
 from gossipcache.protocol.messages.schedule import (
     MAX_TASKS_PER_MESSAGE,
@@ -420,6 +420,8 @@ class HolderTable:
             shortage = "not_replica"
         elif not self._is_first_live_replica(task_id):
             shortage = "reported_elsewhere"
+        elif is_shard(manifest.cid):
+            shortage = "shard_too_few" if copies else "shard_no_copy"
         else:
             shortage = "too_few" if copies else "no_copy"
         return Finding(shortage, manifest.expires_at)
@@ -450,7 +452,8 @@ def _must_last(manifest: Manifest) -> bool:
 
     What a mirror fetches is only cached, and an empty file is all in its record.
     """
-    return manifest.size > 0 and manifest.retention != "cache" and not is_internal(manifest.cid)
+    is_content = is_shard(manifest.cid) or not is_internal(manifest.cid)
+    return manifest.size > 0 and manifest.retention != "cache" and is_content
 
 
 def _flag_change(holder: _Holder, task_id: TaskId, record: RecordView | None) -> None:

@@ -1,10 +1,11 @@
 """The scheduler's RPC handlers and timer loop."""
 
 from collections import deque
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 
 import trio
 
@@ -14,10 +15,13 @@ from gossipcache.model.timeouts import RPC_TIMEOUT_S
 from gossipcache.net.interface import Peer, RpcTransport
 from gossipcache.protocol.messages.diagnostics import (
     MAX_SAMPLED_NAMES,
+    MAX_SHORT_SHARDS,
     ListTransfersRequest,
     ListTransfersResponse,
     MissingCopies,
     NameSample,
+    ShortShardsRequest,
+    ShortShardsResponse,
 )
 from gossipcache.protocol.messages.records import TaskName
 from gossipcache.protocol.messages.schedule import (
@@ -73,6 +77,7 @@ class SchedulerServer:
         self.transport.register_handler(ReportPiecesRequest, self._on_report)
         self.transport.register_handler(LeaveTask, self._on_leave)
         self.transport.register_handler(ListTransfersRequest, self._on_list_transfers)
+        self.transport.register_handler(ShortShardsRequest, self._on_short_shards)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Reassign parents, expire holders and push assignments until cancelled."""
@@ -131,21 +136,32 @@ class SchedulerServer:
             self._scheduler.holders.shortages.on_ring_changed(trio.current_time())
             self._wakeup.notify()
 
-    def report_missing_copies(self) -> MissingCopies:
-        """Return the names that lack copies, and that no other scheduler reports."""
+    def report_missing_copies(self, directories: Mapping[TaskId, Shortage]) -> MissingCopies:
+        """Return the names that lack copies, and that no other scheduler reports.
+
+        `directories` has what the shards of the spread directories among our names lack.
+        """
         shortages = self._scheduler.holders.shortages
         shortages.drop_expired(self.env.wall_time())
+        no_copy, too_few = shortages.get_tasks("no_copy"), shortages.get_tasks("too_few")
+        added = {key: item for key, item in directories.items() if key not in no_copy}
+        lost = [key for key, item in added.items() if item == "no_copy"]
+        short = [key for key, item in added.items() if item == "too_few" and key not in too_few]
+        if lost:
+            too_few = [key for key in too_few if added.get(key) != "no_copy"]
         return MissingCopies(
-            without_copy=self._sample_names("no_copy"),
-            too_few=self._sample_names("too_few"),
+            without_copy=self._sample_names(lost, no_copy),
+            too_few=self._sample_names(short, too_few),
             is_announcing=shortages.has_backlog(trio.current_time()),
         )
 
-    def _sample_names(self, shortage: Shortage) -> NameSample:
-        task_ids = self._scheduler.holders.shortages.get_tasks(shortage)
-        found = map(self.cluster.get_manifest, islice(task_ids, MAX_SAMPLED_NAMES))
+    def _sample_names(self, *groups: Collection[TaskId]) -> NameSample:
+        found = map(self.cluster.get_manifest, islice(chain(*groups), MAX_SAMPLED_NAMES))
         names = (TaskName(item.manifest.cid, item.manifest.tag) for item in found if item)
-        return NameSample(len(task_ids), tuple(names))
+        return NameSample(sum(map(len, groups)), tuple(names))
+
+    def is_short_of_copies(self, task_id: TaskId) -> bool:
+        return self._scheduler.holders.shortages.is_filed(task_id)
 
     def list_online_holders(self, task_id: TaskId) -> list[NodeId] | None:
         """Return the live nodes that have pieces of the task, or None if we are not its replica."""
@@ -216,6 +232,16 @@ class SchedulerServer:
     async def _on_leave(self, peer: Peer, message: LeaveTask) -> None:
         self._wakeup.notify()
         self._scheduler.on_leave(message, peer.node_id, trio.current_time())
+
+    async def _on_short_shards(
+        self, peer: Peer, message: ShortShardsRequest
+    ) -> ShortShardsResponse:
+        shortages = self._scheduler.holders.shortages
+        has_copy = dict.fromkeys(shortages.get_tasks("shard_no_copy"), False)
+        has_copy |= dict.fromkeys(shortages.get_tasks("shard_too_few"), True)
+        rows = sorted(row for row in has_copy.items() if row[0] > (message.after or b""))
+        page = tuple(rows[:MAX_SHORT_SHARDS])
+        return ShortShardsResponse(shards=page, has_more=len(page) < len(rows))
 
     async def _on_list_transfers(
         self, peer: Peer, message: ListTransfersRequest

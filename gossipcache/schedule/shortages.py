@@ -24,9 +24,16 @@ BACKLOG_WAIT_S = 5.0
 """How long after a holder's large batch we expect another."""
 REVIEW_BATCH_SIZE = 256
 
-Shortage = Literal["no_copy", "too_few", "reported_elsewhere", "not_replica"]
+Shortage = Literal[
+    "no_copy", "too_few", "shard_no_copy", "shard_too_few", "reported_elsewhere", "not_replica"
+]
 """Only a task's first live replica reports it, so that the schedulers' counts can be added up.
-Another replica takes over at once. A former replica must first hear from the holders again."""
+Another replica takes over at once. A former replica must first hear from the holders again.
+Shards are filed apart, because users know only their directories; see `node.spread.losses`."""
+_AFTER_FIRST_COPY: dict[Shortage, Shortage] = {
+    "no_copy": "too_few",
+    "shard_no_copy": "shard_too_few",
+}
 
 
 class Finding(NamedTuple):
@@ -101,9 +108,10 @@ class ShortageTable:
     def suspect(self, task_id: TaskId, *, has_copy: bool) -> None:
         """Note that a task may lack copies. Only good news takes effect before the review."""
         self._unannounced.add(task_id)
-        if has_copy and task_id in self._filed["no_copy"]:
-            del self._filed["no_copy"][task_id]
-            self._filed["too_few"][task_id] = None
+        for old, new in _AFTER_FIRST_COPY.items():
+            if has_copy and task_id in self._filed[old]:
+                del self._filed[old][task_id]
+                self._filed[new][task_id] = None
 
     def clear(self, task_id: TaskId) -> None:
         """Note that a task has all the copies that it needs."""

@@ -35,6 +35,7 @@ from gossipcache.errors import UnsupportedVersion, explain_process_limits
 from gossipcache.model.version import __version__
 from gossipcache.ssh.shell import read_script
 from gossipcache.system.build import NUMPY_SIZES, RUNTIME_SIZES
+from gossipcache.system.compression import has_zstandard
 
 _HOST_MODULES = (
     "gossipcache.cli.remote",
@@ -42,7 +43,6 @@ _HOST_MODULES = (
     "gossipcache.sending.host.download",
     "gossipcache.sending.host.source",
     "gossipcache.sending.sender.cluster",
-    "gossipcache.system.zstandard",
 )
 """What a host of `send` imports."""
 _PACKAGE = Path(__file__).parent.parent
@@ -182,6 +182,8 @@ def _collect_bytecode(paths: Mapping[str, Path]) -> dict[str, bytes]:
         return {}
     for module in _HOST_MODULES:
         importlib.import_module(module)
+    if has_zstandard():
+        importlib.import_module("gossipcache.system.zstandard")
     # Unlike `getattr`, `vars` does not wake a lazy module.
     modules = [module for module in list(sys.modules.values()) if isinstance(module, ModuleType)]
     loaded = {vars(module).get("__file__") for module in modules}

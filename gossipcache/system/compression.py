@@ -11,6 +11,8 @@ the planes in order. Zstandard is imported on first use, because a fast link nev
 import math
 import time
 from collections import deque
+from functools import cache
+from importlib import import_module
 lazy from compression import zstd
 
 lazy from gossipcache.system.zstandard import compress_planes, decompress_frame
@@ -33,8 +35,23 @@ _PLANE_COUNT = 4
 _SAMPLE_PART_COUNT, _SAMPLE_PART_BYTES = 4, 4096
 
 
+@cache
+def has_zstandard() -> bool:
+    """Return whether this Python can use Zstandard, which is an optional part of it.
+
+    Without it, a machine sends and receives only uncompressed content, and uses no patches.
+    """
+    try:
+        import_module("_zstd")
+    except ImportError:
+        return False
+    return True
+
+
 def compress_block(data: bytes | bytearray | memoryview) -> bytes | None:
     """Compress `data` in the way that suits a sample of it, or return None if none helps."""
+    if not has_zstandard():
+        return None
     sample = _take_sample(memoryview(data))
     trials = {count: _compress(sample, count) for count in (1, _PLANE_COUNT)}
     plane_count = min(trials, key=lambda count: len(trials[count]))
@@ -50,6 +67,8 @@ def expand_block(body: bytes | bytearray | memoryview, max_bytes: int) -> bytes 
     Raises `ValueError` if `body` is damaged, or expands to more than `max_bytes`. There is no
     checksum, so the caller must still verify the content.
     """
+    if not has_zstandard():  # The sender is too old to ask.
+        raise ValueError("this Python lacks Zstandard; upgrade gossipcache on the sender")
     if not body or body[0] not in (1, _PLANE_COUNT):
         raise ValueError("invalid number of planes")
     content = decompress_frame(memoryview(body)[1:], max_bytes)

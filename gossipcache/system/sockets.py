@@ -16,6 +16,7 @@ from functools import lru_cache, partial
 import trio
 
 from gossipcache.model.ids import Address, is_ip_address
+from gossipcache.system.accelerators import advise_socket
 from gossipcache.system.env import DatagramRefused, DatagramSocket, Interface
 from gossipcache.system.fork_safety import close_in_forked_children
 from gossipcache.system.paths import make_os_error
@@ -375,11 +376,11 @@ class UdpSocket(DatagramSocket):
 def configure_udp_socket(datagram: socket.socket) -> None:
     """Enlarge a UDP socket's buffers and enable ICMP error reporting."""
     for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
-        datagram.setsockopt(socket.SOL_SOCKET, option, _DATAGRAM_BUFFER_BYTES)
+        advise_socket(datagram, socket.SOL_SOCKET, option, _DATAGRAM_BUFFER_BYTES)
     if datagram.family == socket.AF_INET6:
-        datagram.setsockopt(socket.IPPROTO_IPV6, _IPV6_RECVERR, 1)
+        advise_socket(datagram, socket.IPPROTO_IPV6, _IPV6_RECVERR, 1)
     else:
-        datagram.setsockopt(socket.IPPROTO_IP, _IP_RECVERR, 1)
+        advise_socket(datagram, socket.IPPROTO_IP, _IP_RECVERR, 1)
 
 
 @lru_cache(maxsize=4096)

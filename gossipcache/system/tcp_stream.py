@@ -19,6 +19,7 @@ from functools import partial
 import trio
 
 from gossipcache.model.ids import Address
+from gossipcache.system.accelerators import advise_socket, is_refusal
 from gossipcache.system.concurrency import run_in_thread
 from gossipcache.system.env import ByteStream, ChunkConsumer, ReceiveProgress
 from gossipcache.system.filesystem import Buffer, DiskFile
@@ -46,7 +47,6 @@ _MIN_MEASURED_BYTES = 512 * 1024
 """Until then, slow start and the burst that a shaper allows distort the rate."""
 _MAX_RECEIVER_LIMITED_SHARE = 0.25
 _DEFAULT_RECEIVE_BYTES = 64 * 1024
-_SENDFILE_UNSUPPORTED_ERRNOS = frozenset((errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP))
 
 
 class ThreadBuffer(threading.local):
@@ -82,7 +82,7 @@ class TcpStream(ByteStream):
         self._socket = socket.socket(fileno=connected.detach())
         close_in_forked_children(self._socket)
         self._socket.setblocking(True)
-        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        advise_socket(self._socket, socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         timeout = struct.pack("ll", 0, PROGRESS_INTERVAL_US)
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, timeout)
         self._unsent_limit_bytes = 0
@@ -170,7 +170,7 @@ class TcpStream(ByteStream):
     def _set_unsent_limit(self, size_bytes: int) -> None:
         if size_bytes != self._unsent_limit_bytes:
             self._unsent_limit_bytes = size_bytes
-            self._socket.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, size_bytes)
+            advise_socket(self._socket, socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, size_bytes)
 
     # Starting and stopping threads
 
@@ -236,8 +236,10 @@ class TcpStream(ByteStream):
         The result is infinite if the receiver has set the pace since the last call. Timing
         `send_blocking` instead would not tell a slow link from a busy CPU.
         """
-        with _StreamErrorTranslator():
+        try:
             info = self._get_socket().getsockopt(socket.SOL_TCP, socket.TCP_INFO, _TCP_INFO.size)
+        except OSError:
+            return None
         # An old kernel has fewer fields.
         acked_bytes, rate, busy_us, limited_us = _TCP_INFO.unpack(info.ljust(_TCP_INFO.size, b"\0"))
         limited_share = (limited_us - self._receiver_limited_us) / max(1, busy_us - self._busy_us)
@@ -295,11 +297,10 @@ class TcpStream(ByteStream):
             try:
                 step = os.sendfile(self._socket.fileno(), descriptor, offset + sent, count - sent)
             except OSError as error:
-                if error.errno in _SENDFILE_UNSUPPORTED_ERRNOS:
+                # ENOTCONN may be about the socket or the file. The plain calls tell which.
+                if is_refusal(error) or error.errno == errno.ENOTCONN:
                     break
-                if error.errno == errno.EIO:  # The disk failed, not the connection.
-                    raise
-                raise trio.BrokenResourceError(f"connection lost: {error}") from error
+                raise
             if not step:
                 break
             sent += step

@@ -28,6 +28,14 @@ READ_LEASE_MUTANTS = (
         scenarios=("read-leases-schedulers",),
     ),
     Mutant(
+        name="lease-not-returned",
+        breaks="a write waits for the lease of a node that has stopped",
+        module="gossipcache.dht.records.read_leases.grantor",
+        old="if grant.lessee == lessee:",
+        new="if False:",
+        scenarios=("read-leases-returned",),
+    ),
+    Mutant(
         name="lease-outlives-ring",
         breaks="a reader gets the old content of a name that has moved to other schedulers",
         module="gossipcache.dht.records.read_leases.grantor",

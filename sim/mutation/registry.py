@@ -8,6 +8,8 @@ from sim.mutation.regressions import REGRESSION_MUTANTS
 from sim.mutation.replays import REPLAY_MUTANTS
 from sim.mutation.ring import RING_MUTANTS
 from sim.mutation.schedule import SCHEDULER_MUTANTS
+from sim.mutation.snapshots import SNAPSHOT_MUTANTS
+from sim.mutation.spread import SPREAD_MUTANTS
 from sim.mutation.store import STORE_MUTANTS
 from sim.mutation.transfer import TRANSFER_MUTANTS
 from sim.mutation.versions import VERSION_MUTANTS
@@ -23,6 +25,8 @@ MUTANTS: dict[str, Mutant] = {
         REPLAY_MUTANTS,
         SCHEDULER_MUTANTS,
         TRANSFER_MUTANTS,
+        SPREAD_MUTANTS,
+        SNAPSHOT_MUTANTS,
         STORE_MUTANTS,
         VERSION_MUTANTS,
     )

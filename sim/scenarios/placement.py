@@ -8,7 +8,6 @@ from statistics import mean
 import trio
 
 from gossipcache.client.commands.batches import MAX_CONCURRENT_REQUESTS
-from gossipcache.client.commands.import_.spread_plan import plan_spread
 from gossipcache.errors import GossipcacheError
 from gossipcache.model.config import StoreConfig
 from gossipcache.model.results import ImportResult
@@ -161,18 +160,14 @@ async def _spread(
     *,
     copies: int,
 ) -> None:
-    """Send the requests of `import --spread`, and add each success to `results` at once."""
-    machines = await cluster.run_on_node(
-        importer, lambda node: node.services.handover.list_machines()
-    )
-    plan = plan_spread(sizes, "", copies, {}, machines)
+    """Import each file with `spread`, and add each success to `results` at once."""
 
     async def import_one(cid: str) -> None:
         if importer not in cluster.running_names():
             return
         with suppress(GossipcacheError, NodeKilled):  # The scenario judges what is missing.
             results[cid] = await cluster.import_content(
-                importer, cid, sizes[cid], copies=copies, holders=plan.holders[cid]
+                importer, cid, sizes[cid], copies=copies, spread=True
             )
 
     await for_each_concurrent(list(sizes), import_one, limit=MAX_CONCURRENT_REQUESTS)

@@ -209,6 +209,30 @@ async def _replace_without_one_scheduler(workload: _Workload) -> None:
     workload.schedulers.append(victim)
 
 
+async def _replace_after_reader_stops(workload: _Workload) -> None:
+    """Check that a reader which goes on reading while it stops delays no write."""
+    cluster = workload.ctx.cluster
+
+    def count_waits() -> int:
+        nodes = map(cluster.node, workload.schedulers)
+        return sum(node.metrics.value("read_leases_waited_out") for node in nodes)
+
+    before = count_waits()
+    await cluster.stop(workload.reader)
+    await workload.replace(NAMES)
+    if count_waits() > before:
+        cluster.report_violation("a write waited for the lease of a node that had stopped")
+    await cluster.start(workload.reader)
+
+
+async def _replace_beside_silent_scheduler(workload: _Workload) -> None:
+    """Replace names whose leases were granted while a scheduler, which then wakes, was silent."""
+    node = workload.rng.choice(workload.schedulers)
+    await workload.ctx.faults.inject(Pause(node=node, for_s=OUTAGE_S))
+    await trio.sleep(workload.rng.uniform(READ_LEASE_S, OUTAGE_S))
+    await workload.replace(NAMES, next(name for name in workload.schedulers if name != node))
+
+
 async def _run_rounds(
     ctx: ScenarioContext, rounds: Sequence[Callable[[_Workload], Awaitable[None]]]
 ) -> None:
@@ -242,6 +266,12 @@ async def read_leases_schedulers(ctx: ScenarioContext) -> None:
     """Replace leased names just after schedulers have restarted, died or joined."""
     rounds = (_replace_after_restarts, _replace_without_one_scheduler, _replace_on_larger_ring)
     await _run_rounds(ctx, rounds)
+
+
+@scenario("read-leases-returned", nodes=3, light=True)
+async def read_leases_returned(ctx: ScenarioContext) -> None:
+    """Replace leased names after the reader has stopped, and while a scheduler is silent."""
+    await _run_rounds(ctx, (_replace_after_reader_stops, _replace_beside_silent_scheduler))
 
 
 @scenario("read-leases-in-a-pair", nodes=2, light=True)

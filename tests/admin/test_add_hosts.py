@@ -217,6 +217,7 @@ def test_add_shows_every_warning_of_every_host_even_if_it_fails(lab: Lab) -> Non
         assert f"warning: {host}: cannot start the node at boot" in result.stderr
 
 
+@pytest.mark.soak
 def test_add_does_not_advise_forgetting_a_restarting_host(lab: Lab) -> None:
     # Real restarts overlap only by chance, so every node of this build reports one.
     lab.change_build("node/cluster/status.py", REPORT_RESTART)
@@ -297,6 +298,7 @@ def test_upgrade_without_names_visits_added_members_and_then_this_machine(lab: L
     assert build in lab.run("here", "--version").stdout
 
 
+@pytest.mark.soak
 def test_upgrade_without_names_admits_nobody_and_names_those_that_differ(lab: Lab) -> None:
     lab.add("a")
     stop_node(lab.homes["a"])
@@ -310,6 +312,7 @@ def test_upgrade_without_names_admits_nobody_and_names_those_that_differ(lab: La
     assert lab.add("a", "b", "--upgrade") == ["skipped", "skipped"]
 
 
+@pytest.mark.soak
 def test_upgrade_undoes_neither_a_drain_nor_a_disable(lab: Lab) -> None:
     lab.add("a", "b")
     assert lab.run("a", "node", "drain").returncode == 0
@@ -341,6 +344,7 @@ def test_new_host_gets_mirrors_and_gateway_but_no_secrets(lab: Lab, has_secrets:
     assert {key: running.settings[key] for key in row["copied_settings"]} == expected
 
 
+@pytest.mark.soak
 def test_add_stops_upgrading_when_new_build_does_not_start(lab: Lab) -> None:
     lab.add("a", "b")
     lab.change_build("daemon/process.py", "del compute_build_id\n")

@@ -31,6 +31,7 @@ def test_follow_fails_when_path_is_directory_but_name_is_file(
 
 
 @pytest.mark.parametrize("command", ["follow", "pin"])
+@pytest.mark.both_kinds
 def test_command_fails_when_name_is_path_inside_directory(
     run: RunCli, daemon: EmbeddedDaemon, tmp_path: Path, command: str
 ) -> None:
@@ -100,6 +101,7 @@ def served(daemon: EmbeddedDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.parametrize("patterns", [[], ["--exclude=logs"]], ids=["fetched", "compared"])
+@pytest.mark.both_kinds
 def test_follow_runs_command_for_the_written_version_when_a_leftover_remains(
     run: RunCli, daemon: EmbeddedDaemon, tmp_path: Path, served: Path, patterns: list[str]
 ) -> None:
@@ -113,6 +115,7 @@ def test_follow_runs_command_for_the_written_version_when_a_leftover_remains(
     assert (tmp_path / "seen").read_text().split() == [str(newer.version), newer.digest]
 
 
+@pytest.mark.both_kinds
 def test_follow_fails_when_a_symlink_is_missing_besides_a_leftover(
     run: RunCli,
     daemon: EmbeddedDaemon,
@@ -126,6 +129,7 @@ def test_follow_fails_when_a_symlink_is_missing_besides_a_leftover(
     assert run("follow", "app", str(served), "--delete").code == PartialFailure.exit_code
 
 
+@pytest.mark.both_kinds
 def test_follow_keeps_its_checks_while_a_leftover_remains(
     run: RunCli, daemon: EmbeddedDaemon, served: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -142,6 +146,7 @@ def test_follow_keeps_its_checks_while_a_leftover_remains(
     assert result.code == UsageError.exit_code
 
 
+@pytest.mark.both_kinds
 def test_follow_with_remove_first_fails_when_a_leftover_remains(run: RunCli, served: Path) -> None:
     result = run("follow", "app", str(served), "--delete", "--remove-first")
     assert result.code == PartialFailure.exit_code

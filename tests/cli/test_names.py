@@ -4,7 +4,9 @@ import io
 import os
 import shlex
 import tarfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -28,9 +30,15 @@ from tests.embedded import EmbeddedDaemon
 
 
 @pytest.fixture(scope="module")
-def nodes() -> Iterator[list[LocalNode]]:
-    with cluster(nodes=2) as started:
-        yield started
+def get_cluster() -> Iterator[Callable[[str], list[LocalNode]]]:
+    with ExitStack() as stack:
+        yield cache(lambda _kind: stack.enter_context(cluster(nodes=2)))
+
+
+@pytest.fixture
+def nodes(get_cluster: Callable[[str], list[LocalNode]], directory_kind: str) -> list[LocalNode]:
+    """Return a cluster for each kind of directory, because both runs of a test use one name."""
+    return get_cluster(directory_kind)
 
 
 @pytest.fixture
@@ -293,6 +301,7 @@ def source(tmp_path: Path) -> Path:
 
 
 @pytest.mark.slow
+@pytest.mark.both_kinds
 def test_import_stores_only_selected_files(run: RunCli, source: Path) -> None:
     (source / "logs" / "outside").symlink_to("/etc")
     filters = ("--include", "*.json", "--exclude", "logs")
@@ -305,6 +314,7 @@ def test_import_stores_only_selected_files(run: RunCli, source: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("tag", ["", "v2"])
+@pytest.mark.both_kinds
 def test_export_hint_lists_the_files_when_nothing_is_selected(
     run: RunCli, publisher: LocalNode, source: Path, tmp_path: Path, tag: str
 ) -> None:
@@ -316,6 +326,7 @@ def test_export_hint_lists_the_files_when_nothing_is_selected(
 
 
 @pytest.mark.slow
+@pytest.mark.both_kinds
 def test_export_downloads_only_selected_files(
     run: RunCli, publisher: LocalNode, source: Path, tmp_path: Path
 ) -> None:
@@ -326,7 +337,9 @@ def test_export_downloads_only_selected_files(
     publisher.import_file(source, "model", times=True)
     out, filters = tmp_path / "out", ("--include", "*.json", "--exclude", "logs")
     result = run("--json", "export", "model", str(out), *filters).json
-    assert 0 < result["network_bytes"] <= 2 * 2**20
+    # A shard may lie on either machine, so only both together are sure to download the selection.
+    other = publisher.export("model", tmp_path / "other", include="*.json", exclude="logs")
+    assert 0 < result["network_bytes"] + other.network_bytes <= 2 * 2**20
     assert list_files(out) == ["a.json", "link.json", "sub", "sub/c.json"]
     assert (out / "link.json").read_text() == "a.json"
     status = (out / "sub" / "c.json").stat()
@@ -360,6 +373,7 @@ def test_listing_and_selection_work_when_directory_exceeds_quota(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("command", ["import", "export"])
+@pytest.mark.both_kinds
 def test_exclude_from_follows_gitignore(
     run: RunCli, daemon: EmbeddedDaemon, tmp_path: Path, command: str
 ) -> None:

@@ -80,6 +80,7 @@ def test_import_accepts_path_as_flag_or_argument(
 @pytest.mark.parametrize(
     ("path", "name"), [("a", "a"), ("./a", "a"), (".", "files"), ("../files/", "files")]
 )
+@pytest.mark.both_kinds
 def test_import_takes_name_from_path(
     run: RunCli, daemon: EmbeddedDaemon, files: Path, path: str, name: str
 ) -> None:
@@ -138,14 +139,14 @@ def test_import_names_stdin_by_digest(run: RunCli, daemon: EmbeddedDaemon) -> No
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("can_splice", [True, False])
+@pytest.mark.parametrize("refusal", [None, errno.EINVAL, errno.EPERM, errno.ENOSYS])
 def test_import_reads_large_pipe_with_and_without_splice(
-    run: RunCli, daemon: EmbeddedDaemon, monkeypatch: pytest.MonkeyPatch, can_splice: bool
+    run: RunCli, daemon: EmbeddedDaemon, monkeypatch: pytest.MonkeyPatch, refusal: int | None
 ) -> None:
     def refuse(*_args: object) -> int:
-        raise OSError(errno.EINVAL, "not on this kernel")
+        raise OSError(refusal, "not on this kernel")
 
-    if not can_splice:
+    if refusal is not None:
         monkeypatch.setattr(os, "splice", refuse)
     data = os.urandom(3_000_001)
     with pipe_to_stdin(data):
@@ -249,7 +250,7 @@ def test_stat_json_has_documented_keys(
         " local expires_at"
     )
     assert set(fields.split()) <= set(result.json)
-    holder_fields = {"node", "name", "address", "pieces", "complete", "reachable"}
+    holder_fields = {"node", "name", "address", "pieces", "complete", "reachable", "size"}
     assert set(result.json["holders"][0]) == holder_fields
 
 
@@ -388,6 +389,7 @@ def model(run: RunCli, daemon: EmbeddedDaemon, files: Path) -> Path:
 
 
 @pytest.mark.slow
+@pytest.mark.both_kinds
 def test_export_saves_directory_inside_path_with_trailing_slash(run: RunCli, model: Path) -> None:
     assert run("export", "org/llama", "models/", "--delete").code == 0
     assert sorted(os.listdir(model.parent)) == ["llama", "other"]
@@ -396,6 +398,7 @@ def test_export_saves_directory_inside_path_with_trailing_slash(run: RunCli, mod
 
 @pytest.mark.slow
 @pytest.mark.parametrize("link_target", ["other", os.devnull])
+@pytest.mark.both_kinds
 def test_export_refuses_symlink_inside_path_with_trailing_slash(
     run: RunCli, model: Path, link_target: str
 ) -> None:
@@ -406,6 +409,7 @@ def test_export_refuses_symlink_inside_path_with_trailing_slash(
 
 
 @pytest.mark.slow
+@pytest.mark.both_kinds
 def test_export_is_up_to_date_only_while_output_is_right(run: RunCli, model: Path) -> None:
     assert run("import", "-i", "config", "source/config").code == 0
     for name, target in (("org/llama", "models/"), ("config", "models/llama/")):
@@ -416,6 +420,7 @@ def test_export_is_up_to_date_only_while_output_is_right(run: RunCli, model: Pat
     assert (model / "config").read_text() == "CONFIG"
 
 
+@pytest.mark.both_kinds
 def test_export_dry_run_lists_what_verbose_export_then_changes(run: RunCli, model: Path) -> None:
     (model / "config").write_text("edited")
     (model / "weights").unlink()

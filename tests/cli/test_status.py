@@ -172,3 +172,21 @@ def test_status_json_has_details_under_node(run: RunCli, daemon: EmbeddedDaemon)
     assert (node["control"], node["chosen"]) == (str(daemon.home.control_path), "home")
     assert (node["degraded"], node["problems"], node["outputs"]) == (False, [], 0)
     assert node["disk_free_bytes"] > 0
+
+
+def test_status_shows_what_must_stay_and_what_may_go(daemon: EmbeddedDaemon, run: RunCli) -> None:
+    peer = daemon.add_peer()
+    peer.put("spare", os.urandom(2 * MIB))
+    daemon.put("own", os.urandom(MIB))
+    daemon.cache.read("spare")
+
+    def has_both_parts() -> bool:
+        status = daemon.cache.status()
+        cache = status.caches[status.node.id]
+        return (cache.kept_bytes, cache.evictable_bytes) == (MIB, 2 * MIB)
+
+    wait_until(has_both_parts, "the figures of this machine")
+    header, *rows = run("status").out.splitlines()
+    assert header.split()[-4:] == ["MUST", "STAY", "MAY", "GO"]
+    (row,) = (row for row in rows if "this machine" in row)
+    assert row.split()[-4:] == ["1.0", "MiB", "2.0", "MiB"]

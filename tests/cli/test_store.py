@@ -64,6 +64,44 @@ def test_ls_filters_local_and_cluster_listing_by_prefix(
     assert second.startswith("b/2")
 
 
+def test_ls_totals_sum_by_first_folder_after_prefix(run: RunCli, daemon: EmbeddedDaemon) -> None:
+    for name, size in {"run/1/a": 1, "run/1/b": 2, "run/2/a": 4, "run/log": 8, "x": 32}.items():
+        daemon.put(name, bytes(size))
+    daemon.put("run/1/a", bytes(16), "v1")
+
+    def list_totals(*words):
+        totals = run("--json", "ls", "--totals", *words).json["totals"]
+        return [(total["name"], total["count"], total["size"]) for total in totals]
+
+    assert list_totals() == [("x", 1, 32), ("run/", 5, 31)]
+    assert list_totals("run") == [("run/", 5, 31)]
+    assert list_totals("run/") == [("run/1/", 3, 19), ("run/log", 1, 8), ("run/2/", 1, 4)]
+    assert list_totals("none/") == []
+    rows = run("--json", "ls", "--local", "run/").json["rows"]
+    assert list_totals("--local", "run") == [("run/", 5, sum(row["disk_bytes"] for row in rows))]
+
+
+def test_ls_totals_print_largest_rows_and_sum_of_the_rest(
+    run: RunCli, daemon: EmbeddedDaemon, tmp_path
+) -> None:
+    for size in range(1, 24):
+        (tmp_path / f"set/{size}").mkdir(parents=True)
+        (tmp_path / f"set/{size}/file").write_bytes(bytes(size))
+    daemon.cache.import_file(tmp_path / "set")
+
+    _, first, *others, rest, total = run("ls", "--files", "--totals", "set").out.splitlines()
+
+    assert first.split() == ["23/", "1", "23", "B"]
+    assert len(others) == 19
+    assert rest.split() == ["(3", "more)", "3", "6", "B"]
+    assert total.split() == ["total", "23", "276", "B"]
+
+
+def test_ls_totals_exit_7_when_listing_is_partial(run: RunCli, daemon: EmbeddedDaemon) -> None:
+    daemon.report_silent_schedulers("c")
+    assert run("ls", "--totals").code == 7
+
+
 def test_ls_prints_partial_listing_when_schedulers_are_unreachable(
     run: RunCli, daemon: EmbeddedDaemon
 ) -> None:

@@ -51,6 +51,7 @@ def data(daemon: EmbeddedDaemon, tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("command", ["export", "export --dry-run", "export --local", "follow"])
+@pytest.mark.both_kinds
 def test_delete_refuses_unrelated_directory_before_download(
     run: RunCli, daemon: EmbeddedDaemon, data: Path, command: str
 ) -> None:
@@ -60,6 +61,7 @@ def test_delete_refuses_unrelated_directory_before_download(
     assert not exports.requests
 
 
+@pytest.mark.both_kinds
 def test_hint_offers_two_ways_that_work(run: RunCli, data: Path) -> None:
     words = shlex.split(run("--json", "export", "model", str(data), "--delete").error["hint"])
     (parent,) = (word for word in words if word.endswith("/"))
@@ -86,6 +88,7 @@ def test_hint_offers_two_ways_that_work(run: RunCli, data: Path) -> None:
         ("model/sub", ["notes", "config.json"], 2),
     ],
 )
+@pytest.mark.both_kinds
 def test_delete_compares_top_level_names(
     run: RunCli, data: Path, arguments: str, names: list[str], code: int
 ) -> None:
@@ -94,6 +97,7 @@ def test_delete_compares_top_level_names(
 
 
 @pytest.mark.slow
+@pytest.mark.both_kinds
 def test_delete_accepts_earlier_export_of_same_name(daemon: EmbeddedDaemon, tmp_path: Path) -> None:
     output = tmp_path / "output"
     for name in ("README.md", "step-1", "step-2"):
@@ -107,6 +111,7 @@ def test_delete_accepts_earlier_export_of_same_name(daemon: EmbeddedDaemon, tmp_
     assert result.deleted == 1
 
 
+@pytest.mark.both_kinds
 def test_delete_refuses_directory_that_was_reused(daemon: EmbeddedDaemon, data: Path) -> None:
     daemon.cache.export("model", data, delete=True, force=True)
     fill(data, "notes", *COMMON_NAMES)
@@ -115,6 +120,7 @@ def test_delete_refuses_directory_that_was_reused(daemon: EmbeddedDaemon, data: 
 
 
 @pytest.mark.slow
+@pytest.mark.both_kinds
 def test_delete_compares_names_when_directory_is_on_other_node(
     daemon: EmbeddedDaemon, data: Path
 ) -> None:
@@ -136,6 +142,7 @@ def test_delete_compares_names_when_directory_is_on_other_node(
         ("", ["shard-1-of-2", "sub/old", ".cache/huggingface/lock", "unused/"], 0),
     ],
 )
+@pytest.mark.both_kinds
 def test_delete_refuses_directories_that_no_export_has_written(
     run: RunCli, data: Path, options: str, names: list[str], code: int
 ) -> None:
@@ -145,6 +152,7 @@ def test_delete_refuses_directories_that_no_export_has_written(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("names", [["notes/old"], ["config.json", "thesis/chapter"]])
+@pytest.mark.both_kinds
 def test_export_vouches_only_for_what_comes_later(
     daemon: EmbeddedDaemon, tmp_path: Path, names: list[str]
 ) -> None:
@@ -164,6 +172,7 @@ def test_export_vouches_only_for_what_comes_later(
 
 
 @pytest.mark.parametrize("command", ["export model", "export model -n", "follow unpublished"])
+@pytest.mark.both_kinds
 def test_delete_refuses_home(
     run: RunCli, data: Path, monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
@@ -173,6 +182,7 @@ def test_delete_refuses_home(
     assert run("export", "model", str(data), "--delete", "--force").code == 0
 
 
+@pytest.mark.both_kinds
 def test_delete_refuses_foreign_directory_however_many_files_are_common(
     run: RunCli, daemon: EmbeddedDaemon, tmp_path: Path
 ) -> None:
@@ -184,6 +194,7 @@ def test_delete_refuses_foreign_directory_however_many_files_are_common(
 
 
 @pytest.mark.slow
+@pytest.mark.both_kinds
 def test_export_still_vouches_for_its_directories_after_a_failed_one_and_a_chmod(
     daemon: EmbeddedDaemon, tmp_path: Path
 ) -> None:
@@ -222,6 +233,7 @@ def test_export_that_has_removed_old_files_does_not_vouch_for_foreign_directory(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_moved_there", [False, True])
+@pytest.mark.both_kinds
 def test_export_of_another_name_does_not_vouch_for_directory_that_was_reused(
     daemon: EmbeddedDaemon, tmp_path: Path, is_moved_there: bool
 ) -> None:
@@ -244,6 +256,7 @@ def test_export_of_another_name_does_not_vouch_for_directory_that_was_reused(
 
 
 @pytest.mark.slow
+@pytest.mark.both_kinds
 def test_export_of_another_name_does_not_vouch_for_another_disk_at_its_mount_point(
     daemon: EmbeddedDaemon, tmp_path: Path
 ) -> None:
@@ -282,6 +295,7 @@ def test_directory_that_appears_during_the_first_export_is_not_foreign(
     assert StatCacheFile(daemon.home, "export", output).load().foreign_paths == ()
 
 
+@pytest.mark.both_kinds
 def test_export_into_unrelated_directory_advises_a_slash(run: RunCli, data: Path) -> None:
     fill(data, "notes")
     (warning,) = run("--json", "export", "model", str(data)).json["warnings"]
@@ -291,6 +305,7 @@ def test_export_into_unrelated_directory_advises_a_slash(run: RunCli, data: Path
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [".env", "README.md", "tokenizer"])
+@pytest.mark.both_kinds
 def test_any_file_of_unrelated_directory_stays_protected(
     daemon: EmbeddedDaemon, tmp_path: Path, name: str
 ) -> None:
@@ -303,6 +318,7 @@ def test_any_file_of_unrelated_directory_stays_protected(
 
 
 @pytest.mark.slow
+@pytest.mark.both_kinds
 def test_remains_of_an_earlier_export_do_not_vouch_for_the_last_one(
     daemon: EmbeddedDaemon, tmp_path: Path
 ) -> None:
@@ -317,6 +333,7 @@ def test_remains_of_an_earlier_export_do_not_vouch_for_the_last_one(
         daemon.cache.export("model", output, delete=True)
 
 
+@pytest.mark.both_kinds
 def test_directory_that_was_unreadable_during_the_first_export_stays_protected(
     daemon: EmbeddedDaemon, data: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -340,6 +357,7 @@ def test_directory_that_was_unreadable_during_the_first_export_stays_protected(
 @pytest.mark.parametrize(
     ("cause", "code"), [(DirectoryMoved("moved"), 0), (OSError(errno.ESTALE, "stale"), 2)]
 )
+@pytest.mark.both_kinds
 def test_export_that_fails_to_delete_vouches_only_if_it_advises_a_second_run(
     run: RunCli,
     daemon: EmbeddedDaemon,
@@ -364,6 +382,7 @@ def fill_home(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("code", [errno.EIO, errno.EACCES])
 @pytest.mark.parametrize("name", ["", "thesis"])
+@pytest.mark.both_kinds
 def test_delete_stops_when_guard_cannot_list_a_directory(
     daemon: EmbeddedDaemon, data: Path, name: str, code: int
 ) -> None:
@@ -374,6 +393,7 @@ def test_delete_stops_when_guard_cannot_list_a_directory(
     assert set(os.listdir(data)) == {"config.json", "thesis"}
 
 
+@pytest.mark.both_kinds
 def test_delete_stops_when_directory_of_our_group_is_denied(
     daemon: EmbeddedDaemon, data: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -384,6 +404,7 @@ def test_delete_stops_when_directory_of_our_group_is_denied(
         daemon.cache.export("model", data, delete=True)
 
 
+@pytest.mark.both_kinds
 def test_delete_leaves_directory_alone_when_its_mode_keeps_us_out(
     daemon: EmbeddedDaemon, data: Path
 ) -> None:
@@ -395,6 +416,7 @@ def test_delete_leaves_directory_alone_when_its_mode_keeps_us_out(
     assert (data / "sub/weights").exists()
 
 
+@pytest.mark.both_kinds
 def test_file_stays_protected_when_first_export_may_not_list_the_output(
     daemon: EmbeddedDaemon, data: Path
 ) -> None:
@@ -410,6 +432,7 @@ def test_file_stays_protected_when_first_export_may_not_list_the_output(
 @pytest.mark.parametrize(
     ("names", "code"), [(["notes"], 1), (["logs/today"], 0), (["notes", "config.json"], 0), ([], 0)]
 )
+@pytest.mark.both_kinds
 def test_export_with_full_home_is_refused_only_when_a_file_needs_the_record(
     run: RunCli, data: Path, monkeypatch: pytest.MonkeyPatch, names: list[str], code: int
 ) -> None:
@@ -419,6 +442,7 @@ def test_export_with_full_home_is_refused_only_when_a_file_needs_the_record(
     assert (data / "sub").exists() == (code == 0)
 
 
+@pytest.mark.both_kinds
 def test_export_with_full_home_does_not_revive_record_of_a_reused_directory(
     run: RunCli, data: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -429,6 +453,7 @@ def test_export_with_full_home_does_not_revive_record_of_a_reused_directory(
     assert os.listdir(data) == ["thesis"]
 
 
+@pytest.mark.both_kinds
 def test_unreadable_record_stops_delete_and_is_not_replaced(
     daemon: EmbeddedDaemon, data: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -463,6 +488,7 @@ def list_notes(daemon: EmbeddedDaemon, directory: str) -> list[Path]:
 
 @pytest.mark.parametrize("is_of_earlier_build", [False, True])
 @pytest.mark.parametrize("is_exported_again", [False, True])
+@pytest.mark.both_kinds
 def test_delete_refuses_when_record_is_damaged(
     run: RunCli,
     daemon: EmbeddedDaemon,
@@ -485,6 +511,7 @@ def test_delete_refuses_when_record_is_damaged(
 
 
 @pytest.mark.parametrize("lost", ["stat-cache", "delete-records"])  # An earlier build has one.
+@pytest.mark.both_kinds
 def test_delete_spares_foreign_file_when_one_note_is_missing_and_other_is_old(
     run: RunCli, daemon: EmbeddedDaemon, guarded: Path, tmp_path: Path, lost: str
 ) -> None:
@@ -497,6 +524,7 @@ def test_delete_spares_foreign_file_when_one_note_is_missing_and_other_is_old(
     assert run("export", "model", str(guarded), "--delete").code == UsageError.exit_code
 
 
+@pytest.mark.both_kinds
 def test_record_is_synced_when_it_changes(
     daemon: EmbeddedDaemon, guarded: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

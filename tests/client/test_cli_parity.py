@@ -14,6 +14,7 @@ METHOD_BY_COMMAND = {
     "import": "import_file",
     "ls": "list",
     "follow": "watch",
+    "mount": "snapshot",
     "cp": "copy",
     "mv": "move",
     "once": "get_or_create",
@@ -42,6 +43,7 @@ METHOD_OPTIONS = {
     ("follow", "--include"): "export",
     ("follow", "--exclude"): "export",
     ("follow", "--exclude-from"): "export",
+    ("mount", "--output"): "snapshot",
     ("pin", "--list"): "pins",
     ("delete", "--prefix"): "delete_prefix",
     ("delete", "--keep-last"): "delete_prefix",
@@ -58,8 +60,8 @@ def has_counterpart(cls: type, command: str, option: click.Option) -> bool:
     flag = next(flag for flag in option.opts if flag.startswith("--"))
     if flag in PRESENTATION_OPTIONS:
         return True
-    if (command, flag) == ("status", "--verbose"):
-        return True  # It prints more of the same result.
+    if (command, flag) in (("status", "--verbose"), ("ls", "--totals")):
+        return True  # It prints the same result in more or less detail.
     if flag in CONSTRUCTOR_OPTIONS:
         return CONSTRUCTOR_OPTIONS[flag] in inspect.signature(cls).parameters
     if (command, flag) in METHOD_OPTIONS:

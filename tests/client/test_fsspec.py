@@ -90,6 +90,31 @@ def test_written_file_can_be_read_back_by_name_and_tag(files: Any, node: LocalNo
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("method", ["info", "size", "modified", "checksum", "rm", "rm_file"])
+def test_error_names_the_tag_when_it_is_omitted(files: Any, method: str) -> None:
+    files.pipe_file("model?tag=v1", b"")
+    with pytest.raises(FileNotFoundError, match="has tag v1"):
+        getattr(files, method)("model")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("method", "count"), [("isfile", 1), ("exists", 2), ("isdir", 2)])
+def test_expected_miss_takes_no_request_for_a_hint(
+    files: Any, monkeypatch: pytest.MonkeyPatch, method: str, count: int
+) -> None:
+    files.pipe_file("model?tag=v1", b"")
+    sent, send = [], ControlClient.send
+
+    def record(client: ControlClient, request: Any, *arguments: Any, **options: Any) -> Any:
+        sent.append(request)
+        return send(client, request, *arguments, **options)
+
+    monkeypatch.setattr(ControlClient, "send", record)
+    assert not getattr(files, method)("model")
+    assert len(sent) == count
+
+
+@pytest.mark.slow
 def test_write_replaces_content_unless_exclusive(files: Any) -> None:
     for content in (b"old", b"new"):
         files.pipe_file("x", content)
@@ -101,6 +126,7 @@ def test_write_replaces_content_unless_exclusive(files: Any) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["set", "set/a"])
+@pytest.mark.both_kinds
 def test_info_etag_changes_when_entry_is_replaced(
     files: Any, node: LocalNode, tmp_path: Path, name: str
 ) -> None:
@@ -114,6 +140,7 @@ def test_info_etag_changes_when_entry_is_replaced(
 
 
 @pytest.mark.slow
+@pytest.mark.both_kinds
 def test_ls_agrees_with_info(tree: Any, node: LocalNode) -> None:
     for path in ("d", "d/set"):
         assert tree.ls(path) == [tree.info(name) for name in tree.ls(path, detail=False)]
@@ -123,6 +150,7 @@ def test_ls_agrees_with_info(tree: Any, node: LocalNode) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.both_kinds
 def test_ls_succeeds_when_entry_is_replaced_concurrently(
     files: Any, node: LocalNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -218,6 +246,7 @@ def test_slashes_in_names_form_directories(files: Any) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.both_kinds
 def test_directory_is_copied_and_moved_recursively(
     files: Any, node: LocalNode, tmp_path: Path
 ) -> None:
@@ -231,6 +260,7 @@ def test_directory_is_copied_and_moved_recursively(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["set?tag=v1/sub/b", "set/sub/b?tag=v1"])
+@pytest.mark.both_kinds
 def test_files_in_imported_directory_are_accessible(
     files: Any, node: LocalNode, tmp_path: Path, name: str
 ) -> None:
@@ -248,6 +278,7 @@ def test_files_in_imported_directory_are_accessible(
 
 
 @pytest.mark.slow
+@pytest.mark.both_kinds
 def test_whole_file_cache_detects_replaced_content(
     files: Any, node: LocalNode, tmp_path: Path
 ) -> None:
@@ -330,6 +361,7 @@ def test_put_imports_file_only_on_commit(files: Any, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.both_kinds
 def test_invalid_calls_raise_builtin_errors(files: Any, node: LocalNode, tmp_path: Path) -> None:
     (tmp_path / "a").write_bytes(b"1")
     node.import_file(tmp_path, "set")
@@ -408,11 +440,13 @@ def test_open_file_has_size(files: Any) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.both_kinds
 def test_find_descends_into_directory_entry(tree: Any) -> None:
     assert tree.find("d") == ["d/a", "d/set/c", "d/sub/b"]
 
 
 @pytest.mark.slow
+@pytest.mark.both_kinds
 def test_find_selects_paths_by_prefix(tree: Any) -> None:
     assert tree.find("d", prefix="s") == tree.find("", prefix="d/s") == ["d/set/c", "d/sub/b"]
 
@@ -424,6 +458,7 @@ def test_cat_ranges_takes_offsets_in_any_sequence(files: Any) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.both_kinds
 def test_name_inside_directory_entry_is_refused(tree: Any) -> None:
     with pytest.raises(Conflict):
         tree.pipe("d/set/c", b"new")
@@ -431,6 +466,7 @@ def test_name_inside_directory_entry_is_refused(tree: Any) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.both_kinds
 def test_existing_name_takes_precedence_over_directory_entry(nested: Any, tmp_path: Path) -> None:
     assert nested.cat("store/**/[02]") == {"store/mask/0": b"edited", "store/more/2": b""}
     assert nested.isdir("store/more")
@@ -461,6 +497,7 @@ def test_get_rejects_name_that_escapes_destination(files: Any, tmp_path: Path) -
 
 
 @pytest.mark.slow
+@pytest.mark.both_kinds
 def test_recursive_copy_and_move_read_no_content(tree: Any, node: LocalNode) -> None:
     reads = count_streaming_reads(node)
     tree.copy("d", "e", recursive=True)
@@ -470,6 +507,7 @@ def test_recursive_copy_and_move_read_no_content(tree: Any, node: LocalNode) -> 
 
 
 @pytest.mark.slow
+@pytest.mark.both_kinds
 def test_copy_merges_directory_entry_when_destination_exists(tree: Any) -> None:
     tree.copy("d/set/", "d/sub", recursive=True)
     assert tree.cat("d/sub/*") == {"d/sub/b": b"2", "d/sub/c": b"3"}
@@ -488,6 +526,7 @@ def test_copy_merges_directory_entry_when_destination_exists(tree: Any) -> None:
         (["d/a", "d/sub"], ["e", "f"], {"recursive": True}, ["d/set", "e", "f/b"]),
     ],
 )
+@pytest.mark.both_kinds
 def test_mv_deletes_only_what_it_moved(
     tree: Any, node: LocalNode, source: Any, target: Any, options: Any, expected: list[str]
 ) -> None:
@@ -507,6 +546,7 @@ def test_mv_deletes_only_what_it_moved(
         (Path("d/a"), {}, ["d/set", "d/sub/b"]),
     ],
 )
+@pytest.mark.both_kinds
 def test_rm_deletes_only_what_matches(
     tree: Any, node: LocalNode, path: Any, options: Any, expected: list[str]
 ) -> None:
@@ -536,6 +576,7 @@ def test_rm_and_mv_treat_existing_name_as_literal(files: Any, node: LocalNode) -
 
 
 @pytest.mark.slow
+@pytest.mark.both_kinds
 def test_rm_deletes_name_that_hides_imported_file_but_not_its_folder(nested: Any) -> None:
     with pytest.raises(PermissionError):
         nested.rm(["store/more/2", "store/mask"], recursive=True)
@@ -547,6 +588,7 @@ def test_rm_deletes_name_that_hides_imported_file_but_not_its_folder(nested: Any
 
 
 @pytest.mark.slow
+@pytest.mark.both_kinds
 def test_copy_and_get_out_of_directory_entry_keep_permissions(
     files: Any, node: LocalNode, tmp_path: Path
 ) -> None:
@@ -562,6 +604,7 @@ def test_copy_and_get_out_of_directory_entry_keep_permissions(
 
 
 @pytest.mark.slow
+@pytest.mark.both_kinds
 def test_get_copies_linked_file_and_does_not_vouch_for_a_later_delete(
     files: Any, node: LocalNode, tmp_path: Path
 ) -> None:
@@ -581,6 +624,7 @@ def test_get_copies_linked_file_and_does_not_vouch_for_a_later_delete(
 
 
 @pytest.mark.slow
+@pytest.mark.both_kinds
 def test_rm_and_mv_change_nothing_when_refused(tree: Any, node: LocalNode) -> None:
     calls: list[tuple[int, Any, list[Any]]] = [
         (errno.ENOENT, tree.rm, [["d/a", "missing"]]),
@@ -645,6 +689,7 @@ def test_abstract_suite_includes_every_fsspec_test_class() -> None:
     "pattern",
     ["*", "d/*", "d/?", "d/*/", "d/*/[bc]", "d/**/c", "**/b", "d/set/*", "d/a", "d/a/*", "no/*"],
 )
+@pytest.mark.both_kinds
 def test_pattern_matches_the_same_names_with_and_without_a_tag(
     tree: Any, node: LocalNode, pattern: str
 ) -> None:
@@ -814,6 +859,7 @@ def test_find_raises_when_stored_name_ends_with_slash(daemon: EmbeddedDaemon) ->
 
 
 @pytest.mark.slow
+@pytest.mark.both_kinds
 def test_directory_entry_survives_when_named_as_a_file(
     tree: Any, node: LocalNode, tmp_path: Path
 ) -> None:
@@ -837,6 +883,7 @@ def test_directory_entry_survives_when_named_as_a_file(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["get", "cat"])
+@pytest.mark.both_kinds
 def test_read_of_several_files_raises_when_their_directory_is_replaced(
     files: Any, node: LocalNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
@@ -913,6 +960,7 @@ def test_compressed_file_saves_text_of_held_wrapper(files: Any) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.both_kinds
 def test_directory_of_tables_is_read_at_the_version_that_was_listed(
     files: Any, node: LocalNode, tmp_path: Path
 ) -> None:

@@ -35,6 +35,7 @@ def files(daemon: EmbeddedDaemon, tmp_path: Path) -> CacheFileSystem:
 
 @pytest.mark.parametrize("page_size", [1, 3, 100])
 @pytest.mark.parametrize("maxdepth", [None, 1, 2, 3])
+@pytest.mark.both_kinds
 def test_find_agrees_with_info(
     files: CacheFileSystem, monkeypatch: pytest.MonkeyPatch, page_size: int, maxdepth: int | None
 ) -> None:
@@ -46,6 +47,7 @@ def test_find_agrees_with_info(
     assert files.du("set?tag=v1") == 14
 
 
+@pytest.mark.both_kinds
 def test_find_costs_no_request_for_each_directory(
     files: CacheFileSystem, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -60,6 +62,7 @@ def test_find_costs_no_request_for_each_directory(
     assert len(requests) <= 2
 
 
+@pytest.mark.both_kinds
 def test_isdir_lists_one_path_of_a_folder(
     files: CacheFileSystem, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -75,6 +78,7 @@ def test_isdir_lists_one_path_of_a_folder(
     assert [len(page.paths) for page in pages] == [1, 0]
 
 
+@pytest.mark.both_kinds
 def test_get_delivers_linked_and_empty_directories(files: CacheFileSystem, tmp_path: Path) -> None:
     output = tmp_path / "output"
     files.get("set?tag=v1", str(output), recursive=True)
@@ -83,6 +87,7 @@ def test_get_delivers_linked_and_empty_directories(files: CacheFileSystem, tmp_p
 
 
 @pytest.mark.parametrize("pattern", ["set/**/*.csv?tag=v1", "set?tag=v1/**/*.csv", "*.csv?tag=v1"])
+@pytest.mark.both_kinds
 def test_glob_hides_no_extension_and_adds_no_partition(
     files: CacheFileSystem, pattern: str
 ) -> None:
@@ -95,6 +100,7 @@ def test_glob_hides_no_extension_and_adds_no_partition(
         assert files.cat(path) == b"rows"
 
 
+@pytest.mark.both_kinds
 def test_library_follows_symlink_out_of_listed_subdirectory(
     daemon: EmbeddedDaemon, tmp_path: Path
 ) -> None:

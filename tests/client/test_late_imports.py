@@ -23,12 +23,15 @@ assert "gossipcache.client.library.stored_file" in sys.modules
 os.mkdir("data")
 pathlib.Path("data/file").write_text("file")
 cache.import_file("data", exclude="*.tmp")
-cache.import_file("data", "folder", spread=True)
+cache.import_file("data", "spread", spread=True)
+cache.import_file("data/file", "folder/file")
 cache.export("data", "out", include="file")
 cache.export("data", "out", overwrite=True, delete=True)
 cache.export("data", os.devnull)
 cache.export_files([("folder/file", "file")])
 cache.get("folder/")
+cache.get("spread/")
+assert cache.list("spread/")
 cache.get_or_create("created", pathlib.Path.mkdir)
 assert "trio" not in sys.modules
 """

@@ -44,6 +44,7 @@ def list_modes(root: Path) -> dict[str, int]:
     return {str(path.relative_to(root)): get_mode(path) for path in (root, *root.rglob("*"))}
 
 
+@pytest.mark.both_kinds
 def test_export_keeps_files_and_directories_private(
     cache: Cache, project: Path, tmp_path: Path
 ) -> None:
@@ -61,6 +62,7 @@ def test_export_keeps_files_and_directories_private(
 
 
 @pytest.mark.parametrize("options", [{}, {"exclude": ["other"]}])
+@pytest.mark.both_kinds
 def test_tar_stream_has_private_modes(
     cache: Cache, project: Path, tmp_path: Path, options: dict[str, Any]
 ) -> None:
@@ -76,6 +78,7 @@ def test_tar_stream_has_private_modes(
     assert sorted(members) == [(name, mode & 0o700) for name, mode in MODES.items() if name != "."]
 
 
+@pytest.mark.both_kinds
 def test_update_closes_what_became_private_and_opens_nothing(
     cache: Cache, project: Path, tmp_path: Path
 ) -> None:
@@ -97,6 +100,7 @@ def test_update_closes_what_became_private_and_opens_nothing(
     assert cache.export("project", out).updated == 0
 
 
+@pytest.mark.both_kinds
 def test_export_leaves_shared_directory_open(cache: Cache, project: Path, tmp_path: Path) -> None:
     shared = tmp_path / "shared"
     shared.mkdir()
@@ -154,6 +158,7 @@ def test_fsspec_keeps_file_private(
 
 
 @pytest.mark.slow
+@pytest.mark.both_kinds
 def test_content_without_mode_of_its_own_is_not_private(cache: Cache, tmp_path: Path) -> None:
     cache.import_bytes(b"data", "bytes")
     with cache.open("written", "wb") as file:
@@ -194,6 +199,7 @@ def closed(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("options", [{}, {"exclude": ["other"]}])
+@pytest.mark.both_kinds
 def test_export_keeps_directory_closed_to_same_classes(
     cache: Cache, closed: Path, tmp_path: Path, options: dict[str, Any]
 ) -> None:
@@ -210,6 +216,7 @@ def test_export_keeps_directory_closed_to_same_classes(
 
 
 @pytest.mark.slow
+@pytest.mark.both_kinds
 def test_part_of_directory_stays_closed_to_those_who_cannot_reach_it(
     daemon: EmbeddedDaemon, cache: Cache, closed: Path, tmp_path: Path
 ) -> None:
@@ -227,6 +234,7 @@ def test_part_of_directory_stays_closed_to_those_who_cannot_reach_it(
     assert get_mode(cache.get("closed/team/inner/open")) == 0o440
 
 
+@pytest.mark.both_kinds
 def test_update_closes_what_its_source_has_closed(
     cache: Cache, closed: Path, tmp_path: Path
 ) -> None:

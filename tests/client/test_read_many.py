@@ -43,6 +43,7 @@ def write_files(root: Path, files: dict[str, bytes]) -> Path:
     return root
 
 
+@pytest.mark.both_kinds
 def test_read_many_returns_entries_and_members_in_order_when_cold_and_warm(
     daemon: EmbeddedDaemon, tmp_path: Path
 ) -> None:
@@ -66,6 +67,7 @@ async def test_async_read_many_selects_tag(daemon: EmbeddedDaemon) -> None:
     assert await cache.read_many(["a"], tag="v1") == (b"tagged",)
 
 
+@pytest.mark.both_kinds
 def test_read_many_reports_each_failure_and_reads_the_rest(cache: Cache, tmp_path: Path) -> None:
     cache.import_file(write_files(tmp_path / "set", FILES))
     names = ["missing", "set/small", "set/missing", "set/sub", "set", ""]
@@ -80,6 +82,7 @@ def test_read_many_reports_each_failure_and_reads_the_rest(cache: Cache, tmp_pat
         cache.read_many("set/small")
 
 
+@pytest.mark.both_kinds
 def test_read_many_prefers_name_that_hides_a_file(cache: Cache, tmp_path: Path) -> None:
     cache.import_file(write_files(tmp_path / "set", FILES))
     with allow_nested_names():
@@ -90,6 +93,7 @@ def test_read_many_prefers_name_that_hides_a_file(cache: Cache, tmp_path: Path) 
     assert cache.read("set/small") == b"own"
 
 
+@pytest.mark.both_kinds
 def test_read_many_stays_with_one_version_when_directory_is_replaced(
     cache: Cache, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -111,6 +115,7 @@ def test_read_many_stays_with_one_version_when_directory_is_replaced(
     assert set(cache.read_many(names)) == {b"new"}
 
 
+@pytest.mark.both_kinds
 def test_reads_return_no_corrupt_member(
     daemon: EmbeddedDaemon, cache: Cache, tmp_path: Path
 ) -> None:
@@ -129,13 +134,16 @@ def test_reads_return_no_corrupt_member(
     assert isinstance(caught.value.failures["set/small"], IntegrityError)
 
 
+@pytest.mark.both_kinds
 def test_hits_in_a_directory_cost_one_lookup_and_one_thread_switch(
     daemon: EmbeddedDaemon, cache: Cache, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    services = daemon.node.services
+    # A sweep follows a spread import at a random time, and its lookups would be counted too.
+    monkeypatch.setattr(services.shard_sweeper, "_try_run", AsyncMock())
     files = {str(number): Random(number).randbytes(30_000) for number in range(100)}
     cache.import_file(write_files(tmp_path / "set", files))
     cache.read("set/0")
-    services = daemon.node.services
     lookups = AsyncMock(wraps=services.records.read_many)
     switches = AsyncMock(wraps=services.env.workers.run)
     monkeypatch.setattr(services.records, "read_many", lookups)
@@ -252,6 +260,7 @@ def test_fsspec_opens_and_gets_without_waiting_for_dead_holder(tmp_path: Path) -
                 files.get_file(path, str(tmp_path / "output"))
 
 
+@pytest.mark.both_kinds
 def test_path_that_directory_lacks_is_not_called_absent_without_quorum(tmp_path: Path) -> None:
     with cluster(3) as (survivor, *others):
         survivor.import_file(write_files(tmp_path / "set", FILES))
@@ -281,6 +290,7 @@ def log_requests(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 @pytest.mark.parametrize("name", ["single", "set/small"])
+@pytest.mark.both_kinds
 def test_lookups_read_records_once_and_ask_for_no_holders(
     daemon: EmbeddedDaemon, cache: Cache, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
@@ -301,8 +311,13 @@ def test_lookups_read_records_once_and_ask_for_no_holders(
     assert files.info(name)["size"] == SIZES["small"]
 
 
+@pytest.mark.both_kinds
 def test_fsspec_takes_one_request_to_open_a_file_or_get_a_directory(
-    daemon: EmbeddedDaemon, cache: Cache, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    daemon: EmbeddedDaemon,
+    cache: Cache,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    directory_kind: str,
 ) -> None:
     cache.import_file(write_files(tmp_path / "set", FILES))
     files, paths = CacheFileSystem(str(daemon.home.path)), log_requests(monkeypatch)
@@ -310,7 +325,9 @@ def test_fsspec_takes_one_request_to_open_a_file_or_get_a_directory(
     files.open("set/small").close()
     files.get_file("set/sub", str(tmp_path / "output"))
 
-    assert paths == ["content", "resolve"]
+    # The listing of a spread directory does not say whether the machines with its files are on.
+    holder_checks = ["set/sub"] if directory_kind == "spread" else []
+    assert paths == ["content", "resolve", *holder_checks]
     assert (tmp_path / "output").is_dir()
 
 
@@ -335,6 +352,7 @@ def published(cache: Cache, tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("published")
+@pytest.mark.both_kinds
 def test_cat_ranges_takes_one_request_when_cold_and_warm(
     daemon: EmbeddedDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:

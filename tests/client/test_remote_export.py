@@ -108,6 +108,7 @@ def test_hint_for_stopped_member_names_the_host_and_works_there(lab: Lab) -> Non
     export(lab, "--hosts", "a", "--no-start")
 
 
+@pytest.mark.both_kinds
 async def test_library_exports_on_the_other_member_although_the_login_is_reset(lab: Lab) -> None:
     update_config(lab.homes["a"], {"transfer.download_rate": "1MiB/s"})
     lab.add("a")

@@ -63,7 +63,8 @@ def _list_leaf_size_steps(*, is_tree: bool) -> list[list[int]]:
 
 def _lay_out_small_directory() -> list[int]:
     files = [FileEntry(b"%d" % number, 2**22 + 1, False, b"") for number in range(3)]
-    return Layout(files, 1000, choose_leaf_size(3 * 2**22, _LEAF_BYTES, is_tree=True)).offsets
+    leaf_size = choose_leaf_size(3 * 2**22, _LEAF_BYTES, is_tree=True)
+    return list(Layout(files, 1000, leaf_size).offsets)
 
 
 def _lay_out_directory() -> list[int]:

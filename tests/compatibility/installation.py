@@ -23,15 +23,18 @@ class Installation:
 
     def run(self, *arguments: str | Path) -> Any:
         """Run a command that has to succeed, and return its JSON output."""
+        result = self.try_run(*arguments)
+        assert result.returncode == 0, result.stdout + result.stderr
+        return json.loads(result.stdout)
+
+    def try_run(self, *arguments: str | Path) -> subprocess.CompletedProcess[str]:
         command = [sys.executable, "-P", "-m", "gossipcache", "--json", "--home", str(self.home)]
         environment = {key: text for key, text in os.environ.items() if "GOSSIPCACHE" not in key}
         environment |= {"PYTHONPATH": str(self.source), "GOSSIPCACHE_STORE_MIN_FREE": "0"}
-        result = subprocess.run(
+        return subprocess.run(
             [*command, *arguments], env=environment, capture_output=True, text=True, check=False,
             timeout=TIMEOUT_S,
         )  # fmt: skip
-        assert result.returncode == 0, result.stdout + result.stderr
-        return json.loads(result.stdout)
 
     def read(self, name: str, *options: str) -> bytes:
         """Export a file, and return its content."""

@@ -3,15 +3,18 @@
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 
 from gossipcache.requests import LimitsChange
 from gossipcache.testing import LocalNode, cluster
 from tests.browser import Page, open_browser
+from tests.e2e.cluster import wait_until
 from tests.gateway.conftest import GatewayClient
 
 GATEWAY = {"gateway.listen": "127.0.0.1:0"}
+SCREENSHOTS = Path(__file__).parents[2] / "build" / "console"
 
 
 @pytest.fixture(scope="module")
@@ -60,3 +63,18 @@ def limit_uploads(node: LocalNode, bytes_per_s: int) -> Iterator[None]:
 
 def make_content(seed: str, mib: int) -> bytes:
     return random.Random(seed).randbytes(mib * 2**20)
+
+
+def wait_for_download(page: Page, name: str, content: bytes) -> None:
+    """Wait until a download whose name matches the glob `name` has `content`."""
+
+    def is_saved() -> bool:
+        return any(path.read_bytes() == content for path in page.directory.glob(name))
+
+    wait_until(is_saved, f"{name} is saved")
+
+
+def save_screenshot(page: Page, name: str) -> None:
+    """Save a screenshot in `build/console/`, for a developer to look at."""
+    SCREENSHOTS.mkdir(parents=True, exist_ok=True)
+    page.save_screenshot(SCREENSHOTS / f"{name}.png")

@@ -31,7 +31,7 @@ from gossipcache.errors import (
 from gossipcache.home.directory import Home, short_socket_path
 from gossipcache.httpd.body import BODY_BUFFER_BYTES
 from gossipcache.model.results import ImportResult, Progress, ProgressCallback
-from gossipcache.node.commands.read_cache import MAX_BUFFER_BYTES
+from gossipcache.node.fetch.read_cache import MAX_BUFFER_BYTES
 from gossipcache.node.node import Node
 from gossipcache.requests import (
     MAX_TIMEOUT_S,

@@ -7,6 +7,7 @@ from urllib.parse import urlencode
 
 import pytest
 
+from gossipcache.model.ids import INTERNAL_PREFIX
 from gossipcache.testing import cluster
 from tests.gateway.conftest import (
     READ_TOKEN,
@@ -115,3 +116,33 @@ def test_cross_origin_requests_are_rejected(gateway: GatewayClient) -> None:
     headers = bearer(WRITE_TOKEN) | {"Origin": "https://elsewhere.example"}
     assert gateway("POST", "/ui/save", b"name=x&token=reading", headers).status == 403
     assert gateway("GET", "/ui/api/members", headers=headers).status == 403
+
+
+def test_folder_is_deleted_only_as_it_was_described(gateway: GatewayClient) -> None:
+    writer = bearer(WRITE_TOKEN)
+    for name in ("run/a", "run/b", "run-2/a"):
+        gateway("POST", f"/ui/api/entries?name={name}", b"data", OCTETS | writer)
+    view = parse_last_line(gateway("GET", "/ui/api/folder?name=run/", headers=bearer(READ_TOKEN)))
+    assert (view["stat"]["files"], view["stat"]["size"]) == (2, 8)
+
+    path = f"/ui/api/folder?name=run/&digest={view['digest']}"
+    assert gateway("DELETE", path, headers=bearer(READ_TOKEN)).status == 403
+    assert gateway("DELETE", "/ui/api/folder?name=run/", headers=writer).status == 409
+    assert parse_last_line(gateway("DELETE", path, headers=writer))["deleted"] == 2
+    assert gateway("DELETE", path, headers=writer).status == 404
+    assert gateway("GET", "/ui/api/entry?name=run-2/a", headers=writer).status == 200
+
+
+@pytest.mark.parametrize(("name", "status"), [("", 400), ("run", 400), (INTERNAL_PREFIX, 403)])
+def test_folder_is_refused_when_name_is_no_public_folder(
+    gateway: GatewayClient, name: str, status: int
+) -> None:
+    path = "/ui/api/folder?" + urlencode({"name": name})
+    for method in ("GET", "DELETE"):
+        assert gateway(method, path, headers=bearer(WRITE_TOKEN)).status == status
+
+
+def test_folder_push_needs_write_token_and_targets(gateway: GatewayClient) -> None:
+    path = "/ui/api/folder/push?name=run/"
+    assert gateway("POST", path, b'{"to": ["all"]}', bearer(READ_TOKEN)).status == 403
+    assert gateway("POST", path, b'{"to": []}', bearer(WRITE_TOKEN)).status == 400

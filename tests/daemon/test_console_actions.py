@@ -5,7 +5,13 @@ import unicodedata
 import pytest
 
 from gossipcache.testing import cluster
-from tests.daemon.conftest import GATEWAY, limit_uploads, make_content, open_console
+from tests.daemon.conftest import (
+    GATEWAY,
+    limit_uploads,
+    make_content,
+    open_console,
+    wait_for_download,
+)
 from tests.e2e.cluster import wait_until
 
 pytestmark = [pytest.mark.external, pytest.mark.browser]
@@ -16,11 +22,6 @@ def start_import(page, path, content):
     page.click("Import…")
     page.choose_file(path)
     page.click("Import")
-
-
-def wait_for_download(page, name, content):
-    saved = page.directory / name
-    wait_until(lambda: saved.exists() and saved.read_bytes() == content, f"{name} is saved")
 
 
 def test_cancel_stops_import_when_file_is_uploading(console, pair, tmp_path):
@@ -118,6 +119,41 @@ def test_import_is_named_after_file_when_no_name_is_typed(console, pair, tmp_pat
     assert pair[1].read("docs/inner.txt") == b"inner"
 
 
+def test_import_keeps_copies_when_it_replaces(window, tmp_path):
+    with cluster(nodes=4, settings=GATEWAY) as (node, *_), open_console(window, node):
+        node.import_bytes(b"first", "precious", copies=4)
+        (tmp_path / "precious").write_bytes(b"second")
+        window.click("Import…")
+        window.choose_file(tmp_path / "precious")
+        window.check_box("true")
+        window.click("Import")
+        window.wait_for_text("Replaced precious: 6 B, 4 copies")
+
+
+def test_import_leaves_node_healthy_when_it_has_no_cluster(window, tmp_path):
+    with cluster(nodes=1, settings=GATEWAY) as (node,), open_console(window, node):
+        start_import(window, tmp_path / "only", b"data")
+        window.wait_for_text("Imported only")
+        message = window.evaluate("document.querySelector('.message p').innerText")
+        assert message == "Imported only: 4 B, 1 copy."
+        window.click("Overview")
+        window.wait_for_text("Healthy")
+
+
+def test_reload_asks_first_only_when_file_is_uploading(console, tmp_path, monkeypatch):
+    monkeypatch.setattr(console, "may_leave", False)
+    monkeypatch.setattr(console, "prompts", [])
+    with console.slow_link(upload_bytes_per_s=2**16):
+        start_import(console, tmp_path / "reloaded", make_content("reloaded", 2))
+        console.wait_for_text("of 2.0 MiB")
+        console.press("Tab")  # A browser asks only if the user has touched the page.
+        console.evaluate("location.reload()")
+        wait_until(lambda: console.evaluate("true") and console.prompts, "the browser asks")
+    console.wait_for_text("Imported reloaded")
+    console.reload()
+    assert console.prompts == ["beforeunload"]
+
+
 def test_import_succeeds_when_quorum_is_lost(window, tmp_path):
     with cluster(nodes=2, settings=GATEWAY) as (node, other), open_console(window, node):
         other.kill()
@@ -212,10 +248,10 @@ def test_entry_can_be_used_when_name_is_dot_segment(console, pair, name):
     assert not pair[1].exists(name)
 
 
-@pytest.mark.parametrize("form", ["NFC", "NFD"])
-def test_search_ignores_how_accents_are_encoded(console, pair, form):
+@pytest.mark.parametrize("typed", ["CAF\u00c9", "CAFE\u0301", "cafe"])
+def test_search_ignores_accents(console, pair, typed):
     pair[0].import_bytes(b"data", unicodedata.normalize("NFC", "café-composed"))
     pair[0].import_bytes(b"data", unicodedata.normalize("NFD", "café-decomposed"))
     console.press("/")
-    console.type_text(unicodedata.normalize(form, "CAFÉ"))
+    console.type_text(typed)
     console.wait_until("document.querySelector('.summary').innerText.startsWith('2 of ')")

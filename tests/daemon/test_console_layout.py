@@ -1,15 +1,12 @@
 """Every view of the console fits the window. Screenshots go to `build/console/`."""
 
-from pathlib import Path
-
 import pytest
 
 from gossipcache.requests import LimitsChange, PushRequest, TaskQuery
-from tests.daemon.conftest import make_content
+from tests.daemon.conftest import make_content, save_screenshot
 
 pytestmark = [pytest.mark.external, pytest.mark.browser]
 
-SCREENSHOTS = Path(__file__).parents[2] / "build" / "console"
 NAME = "checkpoints/llama-8b-step-1200"
 VIEWS = {
     "Transfers": "iB/s",
@@ -65,10 +62,9 @@ def test_transfer_and_header_are_whole(console, width):
 @pytest.mark.parametrize("width", [390, 700, 1280])
 def test_page_is_no_wider_than_window(console, width):
     def check(name):
-        console.save_screenshot(SCREENSHOTS / f"{name}-{width}.png")
+        save_screenshot(console, f"{name}-{width}")
         assert console.evaluate("document.documentElement.scrollWidth") <= width
 
-    SCREENSHOTS.mkdir(parents=True, exist_ok=True)
     console.set_viewport(width, 720)
     for view, text in VIEWS.items():
         console.click(view)

@@ -33,6 +33,9 @@ def delay_next_request(page, path, delay_ms):
 
 @pytest.mark.parametrize(("view", "path"), [("Transfers", "transfers"), ("Changes", "changes")])
 def test_polling_resumes_when_one_response_was_slow(console, view, path):
+    with console.slow_link(latency_ms=500):  # A slow response for another view does not count.
+        console.reload()
+        console.wait_for_text("No files yet")
     delay_next_request(console, path, 2000)
     started_at = time.monotonic()
     console.click(view)

@@ -31,7 +31,8 @@ SchedulerParameters=batch_sched_delay=0
 SelectType=select/cons_tres
 SelectTypeParameters=CR_CPU
 SlurmdParameters=config_overrides
-NodeName={nodes} CPUs=4
+GresTypes=gpu
+NodeName={nodes} CPUs=4 Gres=gpu:2
 PartitionName=all Nodes=ALL Default=YES State=UP
 """
 _SET_UP_SCRIPT = """
@@ -39,6 +40,10 @@ mount -t tmpfs -o mode=755 none /etc/slurm
 printf %s "$1" >/etc/slurm/slurm.conf
 # The plugin for version 2 needs systemd, even if nothing uses cgroups.
 echo CgroupPlugin=cgroup/v1 >/etc/slurm/cgroup.conf
+# Slurm takes any device for a GPU.
+echo 'Name=gpu File=/run/gpu[0-1]' >/etc/slurm/gres.conf
+mknod /run/gpu0 c 1 3
+mknod /run/gpu1 c 1 5
 printf %s "$2" >/run/hosts
 mount --bind /run/hosts /etc/hosts
 mkdir /run/munge /run/slurmctld /run/slurmd

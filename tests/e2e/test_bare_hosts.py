@@ -36,6 +36,7 @@ def provide_cron(machine: Machine) -> None:
     script.chmod(0o755)
 
 
+@pytest.mark.soak
 def test_member_that_got_a_copy_adds_another_and_returns_after_reboot(machines: SshNetwork) -> None:
     network, sender, (first, second) = machines
     for host in network.machines[1:]:

@@ -35,24 +35,33 @@ def save_checkpoint(nodes, step, copies):
     nodes[0].import_bytes(b"metadata", f"run-7/step-{step}/.metadata", copies=copies)
 
 
+def run_loader(directory):
+    samples = load_definition("Samples", Cache=Cache)(directory)
+    with samples.files:
+        return samples.__getitems__(range(len(samples)))
+
+
 def test_commands_and_loader_work_in_cluster_of_two(tmp_path, monkeypatch):
     files = {
-        f"images/{number:03}": random.Random(number).randbytes(50_000) for number in range(240)
+        f"images/{number // 100}/{number:03}": random.Random(number).randbytes(50_000)
+        for number in range(240)
     }
-    (tmp_path / "images").mkdir()
+    labelled = [(data, number // 100) for number, data in enumerate(files.values())]
     for name, data in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_bytes(data)
     with cluster(2, {"store.quota_bytes": "8MiB"}) as nodes:
         monkeypatch.setenv("GOSSIPCACHE_HOME", str(nodes[1].home))
         save_checkpoint(nodes, 3, copies=2)
         for line in re.findall(r"^\$ gossipcache (.+)$", GUIDE, re.MULTILINE):
+            if "--replace" in line:
+                (tmp_path / "images/0/000").rename(tmp_path / "images/1/000")
+            if line == "delete images":
+                assert run_loader("images") == run_loader("images-v1") == labelled
             command = [sys.executable, "-m", "gossipcache", *shlex.split(line)]
             subprocess.run(command, cwd=tmp_path, timeout=120, check=True)
+        assert not nodes[0].list("images")
         assert (tmp_path / "checkpoint/__1_0.distcp").read_bytes() == b"3 1"
-
-        samples = load_definition("Samples", Cache=Cache)("images/")
-        with samples.cache:
-            assert samples.__getitems__(range(len(samples))) == list(files.values())
 
 
 def test_resume_skips_unfinished_and_broken_checkpoints():

@@ -17,6 +17,7 @@ from gossipcache.node.fetch.patch_fetch import STALL_TIMEOUT_S
 from gossipcache.requests import FetchRequest, TaskQuery
 from tests.control import call_api
 from tests.e2e.cluster import BackgroundCall, Node, create_cluster, throttle_uploads, wait_until
+from tests.fakes.python import hide_zstandard
 
 pytestmark = pytest.mark.slow
 
@@ -240,3 +241,30 @@ def test_export_prints_saving(pair: list[Node], tmp_path: Path) -> None:
     assert " KiB transferred in " in patched
     assert patched.endswith(" MiB already on this machine\n")
     assert cached.endswith("  20.0 MiB already cached\n")
+
+
+def test_versions_travel_both_ways_when_one_node_lacks_zstandard(tmp_path: Path) -> None:
+    old, new = make_training_step()
+    source, output = tmp_path / "weights", tmp_path / "output"
+    with create_cluster(tmp_path) as cluster:
+        publisher, follower = cluster.start(2)
+        plain = cluster.create_node()
+        plain.use_fork_server = False
+        plain.environment = {**plain.environment, "PYTHONPATH": hide_zstandard(tmp_path)}
+        plain.spawn(publisher.address)
+        plain.await_ready()
+        for node in cluster.nodes:
+            node.expect_members(3)
+            node.limit(download_rate=DOWNLOAD_RATE, upload_rate="20MiB/s")
+        for content in (old, new):
+            publish(publisher, source, content)
+            run_text(follower, "export", "model", str(tmp_path / "followed"), "--overwrite")
+            output.unlink(missing_ok=True)
+            result = run_json(plain, "export", "model", str(output))
+            assert output.read_bytes() == content
+            assert result["wire_bytes"] == result["network_bytes"] == SIZE
+        assert publisher.metric("patches_created") == 1
+
+        publish(plain, source, old)
+        run_text(follower, "export", "model", str(output), "--overwrite")
+        assert output.read_bytes() == old

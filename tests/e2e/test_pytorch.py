@@ -216,7 +216,7 @@ def test_checkpoint_restores_exactly_when_node_has_died(cluster: Cluster, stack:
     transcript.assert_matches_guide()
 
 
-@pytest.mark.parametrize("interface", ["read_many", "fsspec"])
+@pytest.mark.parametrize("interface", ["snapshot", "fsspec"])
 def test_loader_reads_dataset_that_no_node_can_hold(tmp_path, interface):
     (tmp_path / "images").mkdir()
     for number in range(240):
@@ -226,6 +226,6 @@ def test_loader_reads_dataset_that_no_node_can_hold(tmp_path, interface):
         nodes = cluster.start(2)
         assert nodes[0].run("import", tmp_path / "images").returncode == NoSpace.exit_code
         assert nodes[0].run("import", "--spread", tmp_path / "images").returncode == 0
-        command = EXAMPLES / "loader.py", "images/", interface
+        command = EXAMPLES / "loader.py", "images", interface
         for loader in [ExampleProcess(stack, "loader", node, *command) for node in nodes]:
             assert loader.read_line().startswith("read 240 files of 12000000 bytes")

@@ -60,6 +60,20 @@ def test_frozen_reader_delays_one_write_and_wakes_to_new_content(tmp_path):
         assert elapsed_s <= MAX_WRITE_DELAY_S
 
 
+@pytest.mark.parametrize("count", [2, 3])
+def test_no_write_waits_for_reader_that_has_stopped(tmp_path, count):
+    with create_cluster(tmp_path) as cluster:
+        writer_node, reader_node, *_ = cluster.start(count)
+        writer, reader = (Cache(node.home.path, start=False) for node in (writer_node, reader_node))
+        writer.import_bytes(b"first", "set/name")
+        read_until_leased(reader_node, reader, "set/name")
+
+        assert reader_node.run("node", "stop").returncode == 0
+        writer.import_bytes(b"second", "set/name", replace=True)
+
+        assert writer_node.metric("read_lease_recalls_waited_out") == 0
+
+
 def test_gateway_reads_under_a_lease():
     with run_local_cluster(3, settings={"gateway.listen": "127.0.0.1:0"}) as (writer, reader, _):
         gateway = GatewayClient(reader)

@@ -63,3 +63,31 @@ def test_job_script_of_guide_puts_model_on_every_node(slurm: SshNetwork) -> None
     for node in (first, second):
         assert output.count(f"{node.name} read {digest}") == ARRAY_TASK_COUNT, output
     assert (second.directory / BUILDS_DIRECTORY).is_dir()
+
+
+GPU_REQUESTS = (
+    "--gpus=4",
+    "--gpus=4 --cpus-per-gpu=1",
+    "--gpus=4 --ntasks-per-gpu=2",
+    "--gpus-per-task=1 --ntasks=3",
+    "--gres=gpu:2 --gpu-bind=closest",
+)
+
+
+def test_send_reaches_every_node_when_job_has_gpus(slurm: SshNetwork) -> None:
+    _, first, (second,) = slurm
+    (first.directory / "model").write_text("weights")
+    (first.directory / "job.sh").write_text(
+        '#!/bin/sh\ngossipcache send model --slurm --no-install --to "/tmp/job-$1"\n'
+    )
+    for number, options in enumerate(GPU_REQUESTS):
+        job = first.run(
+            "env", f"PATH={Path(sys.executable).parent}:{os.defpath}",
+            "sbatch", "--wait", "--nodes=2", "--output=log", *options.split(),
+            "job.sh", str(number),
+            exit_code=None, timeout_s=JOB_TIMEOUT_S,
+        )  # fmt: skip
+
+        assert job.returncode == 0, (options, job.stderr, (first.directory / "log").read_text())
+        for node in (first, second):
+            assert node.run("cat", f"/tmp/job-{number}/model").stdout == "weights"

@@ -1,16 +1,26 @@
-"""End-to-end tests for `import --spread`."""
+"""End-to-end tests for `import --spread` of a directory."""
 
 import json
 import mmap
 import os
 import random
+import shutil
 import subprocess
 import sys
+import threading
 import time
 
 import pytest
 
-from gossipcache.errors import Conflict, NoSpace, NotPermitted, PartialFailure, UsageError
+from gossipcache.errors import (
+    Conflict,
+    GossipcacheError,
+    NoSpace,
+    NotPermitted,
+    QuorumLost,
+    SourceChanged,
+    UsageError,
+)
 from gossipcache.testing import cluster
 from tests.e2e.cluster import wait_until
 from tests.fakes.permissions import run_unprivileged
@@ -23,12 +33,28 @@ SETTLE_S = 0.1
 """After this, the stat cache remembers a file."""
 
 
-def make_dataset(directory, count, size):
-    files = {f"part-{n % 3}/{n:04}": random.Random(n).randbytes(size) for n in range(count)}
+class StoppedError(Exception):
+    """Stands for Ctrl-C."""
+
+
+def make_dataset(directory, count, size, seed=0):
+    rng = random.Random(seed)
+    files = {f"part-{n % 3}/{n:04}": rng.randbytes(size) for n in range(count)}
     for name, data in files.items():
         (directory / name).parent.mkdir(parents=True, exist_ok=True)
         (directory / name).write_bytes(data)
     return files
+
+
+def move_files(directory, files, count):
+    """Give some files another class, and return the new files."""
+    moved = dict(files)
+    (directory / "relabelled").mkdir(exist_ok=True)
+    for name in random.Random(0).sample(sorted(files), count):
+        new_name = f"relabelled/{name.rpartition('/')[2]}"
+        (directory / name).rename(directory / new_name)
+        moved[new_name] = moved.pop(name)
+    return moved
 
 
 def run(node, *arguments):
@@ -36,13 +62,28 @@ def run(node, *arguments):
     return subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
 
 
-def count_kept_bytes(node):
-    return sum(row.size for row in node.usage("data/").rows if row.reason == "imported")
+def read_all(node, name, tag=""):
+    paths = [file.path for file in node.files(name, tag)]
+    contents = node.read_many((f"{name}/{path}" for path in paths), tag=tag)
+    return dict(zip(paths, contents, strict=True))
 
 
-def wait_for_copies(node, count):
-    """Wait for the listing, which learns of a copy soon after the import has returned."""
-    wait_until(lambda: {entry.copies for entry in node.list("data/")} == {count}, "it is listed")
+def list_stored_bytes(nodes):
+    return [node.status().node.store_bytes for node in nodes]
+
+
+def wait_until_empty(nodes):
+    wait_until(lambda: not any(list_stored_bytes(nodes)), "every shard is gone")
+
+
+def stop_after(done_bytes, action=None):
+    def on_progress(progress):
+        if progress.phase == "import" and progress.done_bytes >= done_bytes:
+            if action is None:
+                raise StoppedError
+            action()
+
+    return on_progress
 
 
 @pytest.fixture(scope="module")
@@ -54,7 +95,9 @@ def pair():
 @pytest.fixture
 def importer(pair):
     yield pair[0]
-    pair[0].delete_prefix("data")
+    for entry in pair[0].list():
+        pair[0].delete(entry.name, entry.tag)
+    wait_until_empty(pair)
 
 
 @pytest.mark.parametrize("size", [20_000, 3 * MIB // 2], ids=["small", "large"])
@@ -69,98 +112,159 @@ def test_four_machines_take_three_quotas_evenly(tmp_path, size):
         done = run(nodes[0], "--json", "import", "--spread", tmp_path / "data")
         assert done.returncode == 0, done.stderr
         assert json.loads(done.stdout)["spread"]["imported_files"] == len(files)
-        kept = list(map(count_kept_bytes, nodes))
-        assert sum(kept) == size * len(files)
+        kept = list_stored_bytes(nodes)
+        assert size * len(files) <= sum(kept) <= 1.05 * size * len(files)
         assert max(kept) <= 1.25 * sum(kept) / 4
-        for name in random.Random(0).sample(list(files), 8):
-            assert nodes[3].read(f"data/{name}") == files[name]
+        assert read_all(nodes[3], "data") == files
 
 
-def test_second_run_updates_what_differs_and_deletes_nothing(importer, pair, tmp_path):
+def test_week_of_a_dataset_of_three_quotas(tmp_path):
+    """Follows docs/how-to/datasets-and-checkpoints.md."""
+    source = tmp_path / "images"
+    first = make_dataset(source, 24 * MIB // 20_000, 20_000)
+    with cluster(5, QUOTA) as (importer, trainer, third, retired, new), cluster(1) as (plain,):
+        new.kill()
+        assert run(importer, "import", "--spread", source).returncode == 0
+        assert run(importer, "cp", "images", "images-v1").returncode == 0
+        assert importer.stat("images").digest == plain.import_file(source).digest
+
+        second, epochs, is_published = move_files(source, first, 12), [], threading.Event()
+
+        def train():
+            while not is_published.is_set() or not epochs:
+                epochs.append(read_all(trainer, "images-v1") == first)
+
+        training = threading.Thread(target=train)
+        training.start()
+        replaced = run(importer, "import", "--spread", "--replace", source)
+        is_published.set()
+        training.join()
+        assert "0 B is new" in replaced.stdout, replaced.stderr
+        assert set(epochs) == {True}
+        assert read_all(trainer, "images") == second
+
+        assert run(third, "rollback", "images").returncode == 0
+        assert read_all(third, "images") == first
+
+        assert run(retired, "node", "drain").returncode == NoSpace.exit_code
+        new.start()
+        assert run(retired, "members", "--expect", 5).returncode == 0
+        drained = run(retired, "node", "drain")
+        assert drained.returncode == 0, drained.stderr
+        staying = importer, trainer, third, new
+        assert run(trainer, "stat", "images").returncode == 0
+        assert read_all(importer, "images") == first
+
+        for name in ("images", "images-v1"):
+            assert run(importer, "delete", name).returncode == 0
+        wait_until_empty(staying)
+
+
+@pytest.mark.parametrize("tag", ["", "v2"])
+def test_versions_share_their_content_when_files_move(importer, pair, tmp_path, tag):
     source = tmp_path / "data"
-    first, second, *_ = make_dataset(source, 12, 1000)
+    first = make_dataset(source, 500, 20_000)
+    importer.import_file(source, spread=True)
+    one_version_bytes = sum(list_stored_bytes(pair))
+    second = move_files(source, first, 5)
+    result = pair[1].import_file(source, tag=tag, spread=True, replace=True)
+    assert (result.spread.files, result.spread.imported_bytes) == (500, 0)
+    importer.copy("data", "kept")
+    assert sum(list_stored_bytes(pair)) <= 1.05 * one_version_bytes
+    assert read_all(importer, "data", tag) == second
+
+
+def test_second_run_is_up_to_date_and_a_change_needs_replace(importer, pair, tmp_path):
+    source = tmp_path / "data"
+    files = make_dataset(source, 12, 30_000)
+    first, second, *_ = files
     time.sleep(SETTLE_S)
     events = []
     result = importer.import_file(source, spread=True, progress=events.append)
-    assert (result.name, result.size, result.spread.imported_files) == ("data/", 12_000, 12)
-    assert events[-1].done_bytes == events[-1].total_bytes == 12_000
-    assert all(map(count_kept_bytes, pair))
-
-    for node in pair:
-        wait_for_copies(node, 1)
-    versions = [entry.version for entry in importer.list("data/")]
+    assert (result.name, result.size, result.spread.imported_files) == ("data", 360_000, 12)
+    assert events[-1].done_bytes == events[-1].total_bytes == 360_000
     assert "up to date" in run(importer, "import", "--spread", source).stdout
-    assert [entry.version for entry in importer.list("data/")] == versions, "nothing was written"
-    assert pair[1].import_file(source, spread=True).already_present
-    assert sum(map(count_kept_bytes, pair)) == 12_000
+    assert pair[1].import_file(source, spread=True).version == result.version
 
     (source / first).write_bytes(b"changed")
     (source / second).unlink()
     with pytest.raises(Conflict):
         importer.import_file(source, spread=True)
-    (source / "new").write_bytes(b"new")
-    with pytest.raises(PartialFailure) as caught:
-        importer.import_file(source, spread=True)
-    assert list(caught.value.failures) == [f"data/{first}"]
-
-    result = importer.import_file(source, spread=True, replace=True)
-    assert result.spread.imported_files == 1
-    assert result.spread.leftover_names == (f"data/{second}",)
-    assert pair[1].read(f"data/{first}") == b"changed"
-    assert pair[1].exists(f"data/{second}")
-    assert f"data/{second}" in run(importer, "import", "--spread", source).stderr
+    importer.import_file(source, spread=True, if_digest=result.digest)
+    del files[second]
+    assert read_all(pair[1], "data") == files | {first: b"changed"}
 
 
-def test_second_run_adds_copies_and_restores_lost_file(importer, pair, tmp_path):
-    name, *_ = make_dataset(tmp_path / "data", 6, 1000)
-    time.sleep(SETTLE_S)
+def test_shard_that_is_mostly_dead_is_not_reused(importer, pair, tmp_path):
+    source = tmp_path / "data"
+    files = make_dataset(source, 400, 20_000)
+    importer.import_file(source, spread=True)
+    for name in sorted(files):
+        if not name.endswith("0"):
+            (source / name).unlink()
+    for step in ("second", "third"):
+        (source / step).write_text(step)
+        importer.import_file(source, spread=True, replace=True)
+    wait_until(lambda: sum(list_stored_bytes(pair)) < 2 * 40 * 20_000, "the first version is gone")
+    assert len(read_all(pair[1], "data")) == 42
+
+
+def test_copy_keeps_the_files_when_the_original_is_deleted(importer, pair, tmp_path):
+    files = make_dataset(tmp_path / "data", 20, 30_000)
     importer.import_file(tmp_path / "data", spread=True)
-    (holder,) = [node for node in pair if node.list(f"data/{name}", local=True)]
-    holder.delete(f"data/{name}", local=True, force=True)
-    assert not importer.import_file(tmp_path / "data", spread=True).already_present
-    wait_for_copies(importer, 1)
-    assert len(importer.list("data/")) == 6
-    assert importer.import_file(tmp_path / "data", spread=True, copies=2).copies == 2
+    pair[1].copy("data", "copy")
+    pair[1].move("copy", "moved")
+    importer.delete("data")
     for node in pair:
-        assert [entry.complete for entry in node.list("data/", local=True)] == [True] * 6
-    wait_for_copies(importer, 2)
+        node.gc(all=True)
+    assert read_all(importer, "moved") == files
+    assert importer.import_file(tmp_path / "data", "moved", spread=True).already_present
+
+
+def test_directory_changes_its_kind_only_with_replace(importer, pair, tmp_path):
+    files = make_dataset(tmp_path / "data", 20, 30_000)
+    digest = importer.import_file(tmp_path / "data").digest
+    for spread in (True, False):
+        with pytest.raises(Conflict):
+            importer.import_file(tmp_path / "data", spread=spread)
+        assert importer.import_file(tmp_path / "data", spread=spread, replace=True).digest == digest
+        assert read_all(pair[1], "data") == files
+    importer.rollback("data")
+    assert read_all(pair[1], "data") == files
+
+
+def test_second_run_adds_copies(importer, pair, tmp_path):
+    files = make_dataset(tmp_path / "data", 20, 30_000)
+    importer.import_file(tmp_path / "data", spread=True)
+    assert importer.import_file(tmp_path / "data", spread=True, copies=2).copies == 2
+    assert min(list_stored_bytes(pair)) >= 20 * 30_000
+    (tmp_path / "data/new").write_bytes(b"new")
+    assert importer.import_file(tmp_path / "data", spread=True, replace=True).copies == 2
+    for number, node in enumerate(pair):
+        node.export("data", tmp_path / f"output-{number}", local=True)
+    assert read_all(importer, "data") == files | {"new": b"new"}
+
+
+def test_expiry_frees_the_shards(importer, pair, tmp_path):
+    make_dataset(tmp_path / "data", 20, 30_000)
+    importer.import_file(tmp_path / "data", spread=True, ttl_s=3)
+    wait_until(lambda: sum(list_stored_bytes(pair)) < 30_000, "the shards have expired")
 
 
 def test_second_run_without_ttl_keeps_the_files_for_good(importer, tmp_path):
-    (name,) = make_dataset(tmp_path / "data", 1, 10)
-    time.sleep(SETTLE_S)
+    make_dataset(tmp_path / "data", 1, 10)
     importer.import_file(tmp_path / "data", spread=True, ttl_s=1000)
     importer.import_file(tmp_path / "data", spread=True)
-    assert importer.stat(f"data/{name}").expires_at is None
-
-
-def test_warnings_name_empty_directory_and_file_that_keeps_no_ttl(importer, tmp_path):
-    (name,) = make_dataset(tmp_path / "data", 1, 10)
-    assert not importer.import_file(tmp_path / "data", spread=True).warnings
-    (tmp_path / "data/empty").mkdir()
-    no_ttl, empty = importer.import_file(tmp_path / "data", spread=True, ttl_s=1000).warnings
-    assert f"data/{name}" in no_ttl
-    assert "data/empty" in empty
+    assert importer.stat("data").expires_at is None
 
 
 def test_files_stay_on_their_machines_when_copies_is_omitted(tmp_path):
-    source = tmp_path / "data"
-    files = make_dataset(source, 16, 100)
+    make_dataset(tmp_path / "data", 40, 30_000)
     with cluster(4) as nodes:
-
-        def list_shares():
-            return [{row.name for row in node.usage("data/").rows} for node in nodes]
-
-        nodes[0].import_file(source, spread=True, copies=2)
-        shares = list_shares()
-        wait_for_copies(nodes[0], 2)  # The plan takes the holders from the listing.
-        nodes[0].import_file(source, spread=True)
-        assert list_shares() == shares
-        wait_for_copies(nodes[0], 2)
-        for name in files:
-            (source / name).write_text(name)
-        assert nodes[0].import_file(source, spread=True, replace=True).copies == 2
-        assert list_shares() == shares
+        nodes[0].import_file(tmp_path / "data", spread=True, copies=2)
+        shares = list_stored_bytes(nodes)
+        assert nodes[0].import_file(tmp_path / "data", spread=True).copies == 2
+        assert list_stored_bytes(nodes) == pytest.approx(shares, abs=20_000)
 
 
 def test_unreadable_file_is_refused_before_any_import(importer, tmp_path):
@@ -174,23 +278,41 @@ def test_unreadable_file_is_refused_before_any_import(importer, tmp_path):
     assert run_unprivileged(*arguments, "--exclude", name).returncode == 0
 
 
-def test_file_whose_name_is_invalid_is_named(importer, tmp_path):
-    make_dataset(tmp_path / "data", 1, 10)
-    (tmp_path / "data" / os.fsdecode(b"caf\xe9")).touch()
-    with pytest.raises(UsageError, match="caf"):
-        importer.import_file(tmp_path / "data", spread=True)
-    assert not importer.list("data")
+def test_export_restores_every_kind_of_entry(importer, pair, tmp_path):
+    source, output = tmp_path / "data", tmp_path / "output"
+    name, *_ = make_dataset(source, 6, 200_000)
+    (source / os.fsdecode(b"caf\xe9")).write_bytes(b"latin-1")
+    (source / "empty").touch()
+    (source / "void").mkdir()
+    (source / "link").symlink_to(name)
+    shutil.copy(source / name, source / "duplicate")
+    with open(source / "sparse", "wb") as file:
+        file.seek(3 * MIB)
+        file.write(b"end")
+    importer.import_file(source, spread=True)
+    pair[1].export("data", output)
+    subprocess.run(["diff", "-r", "--no-dereference", source, output], check=True)
+
+    (source / "sparse").rename(source / "renamed")
+    importer.import_file(source, spread=True, replace=True)
+    pair[1].export("data", output, delete=True)
+    subprocess.run(["diff", "-r", "--no-dereference", source, output], check=True)
 
 
-def test_second_run_restores_the_share_of_a_machine_that_has_just_died(tmp_path):
-    files = make_dataset(tmp_path / "data", 12, 1000)
-    time.sleep(SETTLE_S)
+def test_directory_without_data_is_imported(importer, pair, tmp_path):
+    make_dataset(tmp_path / "data", 2, 0)
+    importer.import_file(tmp_path / "data", spread=True)
+    assert set(read_all(pair[1], "data").values()) == {b""}
+
+
+def test_second_run_restores_the_share_of_a_machine_that_is_gone(tmp_path):
+    files = make_dataset(tmp_path / "data", 30, 30_000)
     with cluster(3) as nodes:
         nodes[0].import_file(tmp_path / "data", spread=True)
-        assert count_kept_bytes(nodes[2])
         nodes[2].kill()
-        nodes[0].import_file(tmp_path / "data", spread=True)
-        assert nodes[1].stat("data/").files == len(files)
+        result = nodes[0].import_file(tmp_path / "data", spread=True)
+        assert 0 < result.spread.imported_files < len(files)
+        assert read_all(nodes[1], "data") == files
 
 
 def test_write_through_memory_map_is_noticed(importer, tmp_path):
@@ -202,6 +324,21 @@ def test_write_through_memory_map_is_noticed(importer, tmp_path):
         mapped[:1] = b"b"
     importer.import_file(tmp_path / "data", spread=True, replace=True)
     assert importer.read(f"data/{name}")[:1] == b"b"
+
+
+def test_file_that_changes_after_it_was_hashed_is_refused(importer, tmp_path):
+    (name,) = make_dataset(tmp_path / "data", 1, 4096)
+    with open(tmp_path / "data" / name, "r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
+        mapped[:1] = b"a"  # Later writes to this page leave the times of the file as they are.
+
+        def write(progress):
+            if progress.phase == "hashing":
+                mapped[:1] = b"b"
+
+        with pytest.raises(SourceChanged):
+            importer.import_file(tmp_path / "data", spread=True, progress=write)
+    assert not importer.exists("data")
+    importer.gc()
 
 
 def test_file_is_closed_to_whoever_cannot_search_its_directory(importer, pair, tmp_path):
@@ -216,74 +353,123 @@ def test_file_is_closed_to_whoever_cannot_search_its_directory(importer, pair, t
 def test_dataset_may_fill_the_importer_too(importer, pair, tmp_path):
     make_dataset(tmp_path / "data", 10, 3 * MIB // 2)
     importer.import_file(tmp_path / "data", spread=True)
-    assert list(map(count_kept_bytes, pair)) == [15 * MIB // 2] * 2
+    assert min(list_stored_bytes(pair)) >= 7 * MIB
 
 
-def test_nothing_is_imported_when_the_cluster_has_no_room(importer, tmp_path):
+def test_nothing_is_imported_when_the_cluster_has_no_room(importer, pair, tmp_path):
     make_dataset(tmp_path / "data", 9, MIB)
     with pytest.raises(NoSpace):
         importer.import_file(tmp_path / "data", spread=True, copies=2)
-    assert not importer.list("data")
+    assert not any(list_stored_bytes(pair))
     make_dataset(tmp_path / "data", 17, MIB)
     assert "--spread" not in run(importer, "import", tmp_path / "data").stderr
 
 
-def test_bad_input_is_refused_before_any_import(importer, tmp_path):
+def test_bad_input_is_refused_before_any_import(importer, pair, tmp_path):
     source = tmp_path / "data"
-    name, _ = make_dataset(source, 2, 10)
-    (tmp_path / "empty").mkdir()
-    for path in (source / name, tmp_path / "empty", tmp_path / "missing"):
-        with pytest.raises(UsageError):
-            importer.import_file(path, "data", spread=True)
-    for option in ("link", "pin", "no_wait", "by_digest"):
+    make_dataset(source, 2, 10)
+    with pytest.raises(UsageError):
+        importer.import_file(tmp_path / "missing", "data", spread=True)
+    for option in ("link", "no_wait", "by_digest"):
         with pytest.raises(UsageError):
             importer.import_file(source, spread=True, **{option: True})
-    (source / "link").symlink_to(name)
-    assert "--follow-links" in run(importer, "import", "--spread", source).stderr
-    assert not importer.list("data")
+    assert not any(list_stored_bytes(pair))
 
-    importer.import_file(source)
+    digest = importer.import_file(source, spread=True).digest
+    with pytest.raises(UsageError):
+        importer.copy("data", digest)
     with pytest.raises(Conflict):
-        importer.import_file(source, spread=True, follow_links=True)
-    importer.delete("data")
-    assert importer.import_file(source, spread=True, follow_links=True).spread.files == 3
+        importer.import_bytes(b"new", "data/new")
+    importer.import_bytes(b"old", "folder/old")
+    with pytest.raises(Conflict):
+        importer.import_file(source, "folder", spread=True)
+
+
+def test_interrupted_import_resumes_and_gc_frees_an_abandoned_one(importer, pair, tmp_path):
+    files = make_dataset(tmp_path / "data", 24, MIB // 2)
+
+    def interrupt():
+        def stop():
+            wait_until(lambda: sum(list_stored_bytes(pair)) >= 4 * MIB, "some shards are stored")
+            raise StoppedError
+
+        with pytest.raises(StoppedError):
+            importer.import_file(tmp_path / "data", spread=True, progress=stop_after(MIB, stop))
+        assert not importer.exists("data")
+
+    interrupt()
+    wait_until(lambda: pair[1].gc() and not any(list_stored_bytes(pair)), "gc has freed the shards")
+
+    interrupt()
+    importer.import_file(tmp_path / "data", spread=True)
+    assert sum(list_stored_bytes(pair)) <= 12.1 * MIB
+    assert read_all(pair[1], "data") == files
 
 
 @pytest.mark.parametrize("victim", [0, 1], ids=["importer", "other"])
-def test_spread_resumes_and_loses_nothing_when_a_machine_dies(tmp_path, victim):
-    size = 3 * MIB // 2
-    files = make_dataset(tmp_path / "data", 16, size)
+def test_old_version_stays_and_import_resumes_when_a_machine_dies(tmp_path, victim):
+    source = tmp_path / "data"
+    old = make_dataset(source, 16, MIB // 2)
     with cluster(4) as nodes:
-        reported = []
+        nodes[0].import_file(source, spread=True, copies=2)
+        new, killed = make_dataset(source, 16, 3 * MIB // 2, seed=1), []
 
-        def list_copied():
-            return [entry.name for entry in nodes[3].list("data/") if entry.copies > 1]
-
-        def kill_midway(progress):
-            if progress.done_bytes >= 4 * size and not reported:
-                wait_until(lambda: len(list_copied()) >= 4, "the reported files are listed")
-                reported.extend(list_copied())
-                nodes[victim].kill()
+        def kill():
+            if not killed:
+                killed.append(nodes[victim].kill())
 
         try:
-            nodes[0].import_file(tmp_path / "data", spread=True, copies=2, progress=kill_midway)
-        except PartialFailure:
+            nodes[0].import_file(
+                source, spread=True, replace=True, progress=stop_after(8 * MIB, kill)
+            )
+        except GossipcacheError:
             assert victim == 0
-        assert len(reported) >= 4
-        for name in reported:
-            assert nodes[3].read(name) == files[name.removeprefix("data/")]
+        assert read_all(nodes[3], "data") == (old if victim == 0 else new)
         nodes[victim].start()
-        assert nodes[0].import_file(tmp_path / "data", spread=True, copies=2).copies >= 2
-        assert len(nodes[2].list("data/")) == len(files)
+        assert nodes[0].import_file(source, spread=True, replace=True).copies == 2
+        assert read_all(nodes[2], "data") == new
+        nodes[2].delete("data")
+        wait_until_empty(nodes)
 
 
-def test_delete_prefix_frees_online_holders_and_names_the_dead_one(tmp_path):
-    files = make_dataset(tmp_path / "data", 30, 1000)
+def test_deletion_frees_online_machines_and_the_other_when_it_returns(tmp_path):
+    make_dataset(tmp_path / "data", 30, 30_000)
     with cluster(3, QUOTA) as (first, second, dead):
         first.import_file(tmp_path / "data", spread=True, copies=3)
-        dead_id = dead.status().node.id
-        wait_for_copies(first, 3)
         dead.kill()
-        result = first.delete_prefix("data/")
-        assert (len(result.deleted), result.pending) == (len(files), (dead_id,))
-        assert not second.list("data/", local=True)
+        first.delete("data")
+        wait_until_empty([first, second])
+        dead.start()
+        wait_until_empty([dead])
+
+
+def test_writes_are_refused_without_a_quorum(tmp_path):
+    files = make_dataset(tmp_path / "data", 10, 30_000)
+    with cluster(2) as (first, second):
+        first.import_file(tmp_path / "data", spread=True, copies=2)
+        second.kill()
+        wait_until(lambda: run(first, "stat", "--consistent", "data").returncode, "it is noticed")
+        assert read_all(first, "data") == files
+        with pytest.raises(QuorumLost):
+            first.import_file(tmp_path / "data", "other", spread=True)
+        with pytest.raises(QuorumLost):
+            first.copy("data", "other")
+
+
+def test_full_machine_shows_previous_version_and_its_hint_frees_that(tmp_path):
+    with cluster(2, QUOTA) as (first, second):
+        for seed in (0, 1):
+            make_dataset(tmp_path / "set", 60, 100_000, seed)
+            first.import_file(tmp_path / "set", spread=True, replace=True)
+        checkpoint = random.Random(2).randbytes(3_600_000)
+
+        with pytest.raises(NoSpace) as caught:
+            second.import_bytes(checkpoint, "checkpoint")
+
+        assert "gc --all" in caught.value.hint
+        rows = [row for node in (first, second) for row in node.usage("set").rows]
+        for reason in ("imported", "previous"):
+            assert sum(row.disk_bytes for row in rows if row.reason == reason) >= 6_000_000
+        for node in (first, second):
+            node.gc(all=True)
+        second.import_bytes(checkpoint, "checkpoint")

@@ -147,6 +147,19 @@ def test_library_checkout_is_owned_by_calling_user(shared: SharedMachine) -> Non
 
 
 @pytest.mark.slow
+def test_snapshot_of_another_user_reads_through_the_node(shared: SharedMachine) -> None:
+    shared.run(ALICE, "sh", "-c", "mkdir data; printf image >data/file")
+    shared.gossipcache(ALICE, "import", "data")
+    code = "import gossipcache; s = gossipcache.Cache().snapshot('data'); print(dict(s), vars(s))"
+    output = shared.run(BOB, sys.executable, "-c", code).stdout
+    assert output.startswith("{'file': b'image'}")
+    assert "store_path=None" in output
+    assert (
+        "members of its group" in shared.run(CAROL, sys.executable, "-c", code, exit_code=1).stderr
+    )
+
+
+@pytest.mark.slow
 def test_import_and_export_work_in_private_mounts(shared: SharedMachine) -> None:
     private = ("unshare", "--mount", "sh", "-c", 'mount -t tmpfs none /mnt; exec "$@"', "sh")
     script = (

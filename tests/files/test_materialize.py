@@ -474,7 +474,9 @@ def test_tar_is_reproducible_and_extracts_to_same_tree(
     task_id, ingested = import_tree(os_harness, tree_path)
     with closing(os_harness.store.reader.open(os_harness.blob(task_id).blob_id)) as file:
         listing = read_listing(file, os_harness.manifest(task_id).manifest)
-        tar_of = VirtualTar(listing, ingested.listing_size, ingested.leaf_size)
+        tar_of = VirtualTar(
+            listing, listing.list_offsets(ingested.listing_size, ingested.leaf_size)
+        )
 
         def read(start: int, stop: int) -> bytes:
             return b"".join(
@@ -499,7 +501,7 @@ def test_tar_ends_with_two_zero_blocks_padded_to_record_size(
     file_bytes: int, tar_bytes: int
 ) -> None:
     entry = FileEntry(b"file", file_bytes, executable=False, digest=bytes(32))
-    assert VirtualTar(build_listing([entry]), listing_size=0, leaf_size=0).size == tar_bytes
+    assert VirtualTar(build_listing([entry]), [0]).size == tar_bytes
 
 
 def test_find_file_resolves_paths_and_symlinks() -> None:
@@ -507,7 +509,8 @@ def test_find_file_resolves_paths_and_symlinks() -> None:
     links = {b"latest": b"data/v1", b"one": b"latest/part", b"loop": b"pool", b"pool": b"loop"}
     entries: list[TreeEntry] = [file, DirectoryEntry(b"empty")]
     entries += [SymlinkEntry(*link) for link in links.items()]
-    archive = VirtualTar(build_listing(entries), listing_size=100, leaf_size=0)
+    listing = build_listing(entries)
+    archive = VirtualTar(listing, listing.list_offsets(100, 0))
     for path in ("data/v1/part", "./data//v1/part", "latest/part", "one"):
         found = archive.find_file(path)
         assert found is not None
@@ -522,7 +525,7 @@ def test_find_file_resolves_paths_and_symlinks() -> None:
 def test_find_file_returns_none_when_symlink_leaves_tree(target: bytes) -> None:
     file = FileEntry(b"bin/etc/y", 7, executable=False, digest=bytes(32))
     links = [SymlinkEntry(b"bin/x", target), SymlinkEntry(b"bin/out", b"/etc")]
-    archive = VirtualTar(build_listing([file, *links]), listing_size=100, leaf_size=0)
+    archive = VirtualTar(build_listing([file, *links]), [100])
     assert archive.find_file("bin/x") is None
 
 
@@ -530,7 +533,7 @@ def test_find_file_returns_none_when_symlink_leaves_tree(target: bytes) -> None:
 def test_tar_has_listed_times_and_symlinks_last(mtime_s: int) -> None:
     files = [FileEntry(path, 1, False, bytes(32), mtime_s * 10**9) for path in (b"a/1", b"b")]
     listing = build_listing([SymlinkEntry(b"A", b"/etc"), *files])
-    archive = VirtualTar(listing, listing_size=0, leaf_size=0)
+    archive = VirtualTar(listing, listing.list_offsets(0, 0))
     data = b"".join(
         part if isinstance(part, bytes) else b"xy"[part.offset : part.end]
         for part in archive.iter_range(0, archive.size)

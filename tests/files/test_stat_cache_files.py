@@ -2,11 +2,14 @@
 
 import errno
 import os
+import tracemalloc
 from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
+from gossipcache.files import stat_cache_files
 from gossipcache.files.stat_cache import CachedFile, FileStamp, StatCache
 from gossipcache.files.stat_cache_files import DeleteRecordFile, StatCacheFile
 from gossipcache.home.directory import Home
@@ -66,3 +69,47 @@ def test_record_keeps_foreign_paths_when_cache_directory_becomes_read_only(
     StatCacheFile(home, "export", "/model").save(StatCache(foreign_paths=(b"notes",)))
     monkeypatch.setattr(os, "access", lambda *_: False)
     assert DeleteRecordFile(home, "/model").load().foreign_paths == (b"notes",)
+
+
+def make_files(count: int) -> dict[bytes, CachedFile]:
+    stamps = (FileStamp(at, 10**6 + at, 10**18 + at, 10**18 - at) for at in range(count))
+    return {b"train/n%08d.JPEG" % stamp.size: CachedFile(stamp, b"id") for stamp in stamps}
+
+
+@pytest.mark.parametrize("count", [0, 1, 2, 16, 3000])
+def test_packed_and_plain_caches_read_each_other(
+    home: Home, count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stat_cache_files, "MAX_UNPACKED_BYTES", 0)
+    file, files = StatCacheFile(home, "import", "/model"), make_files(count)
+    file.save_packed(StatCache(base=b"base"), files.items())
+    assert file.load() == StatCache(files, b"base")
+
+    file.save(StatCache(files, b"other"))
+    cache, packed = file.load_packed()
+    assert cache == StatCache(base=b"other")
+    assert packed == files
+    assert not any(path + b"x" in packed for path in [b"", *files])
+
+
+@pytest.mark.parametrize("files", [[1, 2], {b"a": b"b"}, {b"a": [[1, 2]]}, {1: 2}, None])
+def test_load_packed_returns_nothing_when_files_are_invalid(
+    home: Home, files: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stat_cache_files, "MAX_UNPACKED_BYTES", 0)
+    file = StatCacheFile(home, "import", "/model")
+    file.save(StatCache(files, b"base"))
+    assert file.load_packed() == (StatCache(), {})
+
+
+@pytest.mark.slow
+def test_load_packed_takes_few_bytes_for_each_file(home: Home) -> None:
+    file, count = StatCacheFile(home, "import", "/model"), 50_000
+    file.save_packed(StatCache(), make_files(count).items())
+    tracemalloc.start()
+    _, files = file.load_packed()
+    _, peak_bytes = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+
+    assert len(files) == count
+    assert peak_bytes < 100 * count

@@ -353,21 +353,28 @@ def test_stalled_clients_are_evicted_for_new_clients(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("request_", STALLING_REQUESTS)
-def test_stalled_client_is_disconnected_after_idle_timeout(
-    monkeypatch: pytest.MonkeyPatch, request_: bytes
+@pytest.mark.parametrize(
+    ("request_", "rest", "size"),
+    [(STALLING_REQUESTS[0], b"", 100_000_000), (STALLING_REQUESTS[1], b"123456789", 1)],
+)
+def test_paused_client_is_served_when_slots_are_free(
+    monkeypatch: pytest.MonkeyPatch, request_: bytes, rest: bytes, size: int
 ) -> None:
     async def client(connect: Callable[[], Awaitable[trio.SocketStream]]) -> None:
         stream = await connect()
         await stream.send_all(request_)
         await trio.testing.wait_all_tasks_blocked(0.05)
         await trio.sleep(0.3)
-        with suppress(trio.BrokenResourceError):
-            received = 0
-            while part := await stream.receive_some():
-                received += len(part)
-            assert received < 100_000_000
+        await stream.send_all(rest)
+        head = await stream.receive_some()
+        assert head.startswith(b"HTTP/1.1 200")
+        received = len(head)
+        while received < size:
+            part = await stream.receive_some()
+            assert part
+            received += len(part)
 
+    monkeypatch.setattr("gossipcache.httpd.connection.STALLED_CLIENT_GRACE_S", 0.0)
     monkeypatch.setattr("gossipcache.httpd.connection.IDLE_TIMEOUT_S", 0.1)
     serve(client)
 

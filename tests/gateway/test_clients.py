@@ -50,7 +50,7 @@ def run(*command: str | Path, **environment: str) -> str:
         timeout=LIMIT_S,
         check=False,
     )
-    assert done.returncode == 0, done.stderr
+    assert done.returncode == 0, done.stderr + done.stdout
     return done.stdout
 
 
@@ -423,6 +423,8 @@ def signed_gateways(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Gatewa
         "AWS_ACCESS_KEY_ID": "any",
         "AWS_SECRET_ACCESS_KEY": WRITE_TOKEN,
         "AWS_DEFAULT_REGION": "us-east-1",
+        "AWS_REGION": "us-east-1",
+        "AWS_EC2_METADATA_DISABLED": "true",
     }
     with cluster(nodes=2, settings=settings) as (one, two), pytest.MonkeyPatch.context() as patch:
         patch.delenv("AWS_CA_BUNDLE", raising=False)  # rclone 1.60 fails if it is set.

@@ -46,6 +46,7 @@ def export_mode(gateway: GatewayClient, name: str, output: Path) -> int:
 
 
 @on_each_source
+@pytest.mark.both_kinds
 def test_copy_object_keeps_mode(
     gateway: GatewayClient, tmp_path: Path, source: str, mode: int
 ) -> None:

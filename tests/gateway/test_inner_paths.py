@@ -12,6 +12,7 @@ import pytest
 from gossipcache.client.fsspec.filesystem import CacheFileSystem
 from gossipcache.errors import EntryNotFound, IntegrityError, UsageError
 from gossipcache.testing import cluster
+from tests.directory_kinds import KINDS
 from tests.fakes.nesting import allow_nested_names
 from tests.gateway.conftest import GatewayClient
 from tests.gateway.s3.test_api import xml_texts
@@ -30,8 +31,13 @@ def write_files(root: Path, files: dict[str, bytes]) -> Path:
     return root
 
 
+@pytest.fixture(scope="module", params=KINDS)
+def is_spread(request: pytest.FixtureRequest) -> bool:
+    return request.param == "spread"
+
+
 @pytest.fixture(scope="module")
-def gateways() -> Iterator[Gateways]:
+def gateways(is_spread: bool) -> Iterator[Gateways]:
     """Yield clients for two gateways, whose nodes let names hide files."""
     with ExitStack() as stack:
         with allow_nested_names():
@@ -40,7 +46,9 @@ def gateways() -> Iterator[Gateways]:
 
 
 @pytest.fixture(scope="module")
-def reader(gateways: Gateways, tmp_path_factory: pytest.TempPathFactory) -> GatewayClient:
+def reader(
+    gateways: Gateways, is_spread: bool, tmp_path_factory: pytest.TempPathFactory
+) -> GatewayClient:
     """Import overlapping names on one node, and return the gateway of the other."""
     node = gateways[0].node
     names = ["plain", "hidden", "deleted", "under/x", "nested/x", "nested/y", "covered", "sub/run"]
@@ -52,7 +60,7 @@ def reader(gateways: Gateways, tmp_path_factory: pytest.TempPathFactory) -> Gate
     links = {"link": "plain", "sub/up": "../plain", "alias": "sub", "out": "../x", "loop": "loop"}
     for name, target in links.items():
         (outer / name).symlink_to(target)
-    node.import_file(outer, "set", times=True)
+    node.import_file(outer, "set", times=True, spread=is_spread)
     inner = write_files(tmp_path_factory.mktemp("inner"), {"x": b"inner x"})
     for name in ("set/nested", "set/covered"):
         node.import_file(inner, name)

@@ -58,6 +58,7 @@ def test_file_is_readable_through_every_interface(gateways: Gateways, writer: st
 @pytest.mark.slow
 @pytest.mark.usefixtures("directory")
 @pytest.mark.parametrize("frontend", ["cache", "s3"])
+@pytest.mark.both_kinds
 def test_get_serves_file_inside_directory(gateways: Gateways, frontend: str) -> None:
     _, two = gateways
     base = f"/{frontend}/trees/model"
@@ -95,6 +96,7 @@ def test_image_manifest_is_file_and_not_directory(gateways: Gateways, tmp_path: 
 
 
 @pytest.mark.slow
+@pytest.mark.both_kinds
 def test_listing_fails_when_directory_is_replaced_between_pages(
     gateways: Gateways, directory: Path
 ) -> None:
@@ -105,6 +107,7 @@ def test_listing_fails_when_directory_is_replaced_between_pages(
     assert xml_texts(one("GET", f"{url}&continuation-token={token}"), "Key") == ["model/empty"]
     one.node.import_file(directory / "sub", "paged/model", replace=True)
     assert two("GET", f"{url}&continuation-token={token}").status == 409
+    one.node.delete("paged/model")  # The test's second run uses the same name.
 
 
 @pytest.mark.slow

@@ -15,7 +15,7 @@ from gossipcache.requests import TaskQuery
 
 
 def make_slow_store(stat_error: GossipcacheError) -> ObjectStore:
-    async def stat(_query: TaskQuery) -> None:
+    async def stat(_query: TaskQuery, *, needs_shards: bool) -> None:
         raise stat_error
 
     @asynccontextmanager

@@ -144,6 +144,7 @@ def test_webdav_propfind_mkcol_and_options(gateways: Gateways) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.both_kinds
 def test_empty_folder_is_listed_when_created_or_imported(
     gateways: Gateways, tmp_path: Path
 ) -> None:
@@ -178,6 +179,7 @@ def test_folder_outlasts_its_last_file_until_deleted(gateways: Gateways) -> None
 
 @pytest.mark.slow
 @pytest.mark.parametrize("folder", ["hollow/", "hollow/tree/", "hollow/tree/empty/"])
+@pytest.mark.both_kinds
 def test_delete_is_refused_when_folder_overlaps_directory_without_files(
     gateways: Gateways, tmp_path, folder: str
 ) -> None:
@@ -197,6 +199,7 @@ def test_folder_in_build_cache_is_disposable(gateways: Gateways) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.both_kinds
 def test_folder_is_moved_only_to_unused_name(gateways: Gateways, tmp_path: Path) -> None:
     one, two = gateways
     (tmp_path / "inner").write_bytes(b"data")
@@ -214,6 +217,7 @@ def test_folder_is_moved_only_to_unused_name(gateways: Gateways, tmp_path: Path)
     assert move("old/", "new/") == 201
     names = [entry.name.removeprefix("moved/") for entry in one.node.list("moved/")]
     assert names == ["file", "new/empty/", "new/file", "new/tree", "used/file"]
+    one.node.delete("moved/")  # The test's second run uses the same names.
 
 
 @pytest.mark.slow

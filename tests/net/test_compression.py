@@ -11,11 +11,13 @@ from gossipcache.net.interface import PieceChannel, Throttle
 from gossipcache.protocol.messages.transfer import Have, PieceRequest
 from gossipcache.system.compression import AdaptiveCompressor, compress_block
 from gossipcache.system.filesystem import BytesFile
+from gossipcache.system.sockets import TrioNetwork
 from gossipcache.system.tcp_stream import TcpStream
 from tests.fakes.authority import FakeCluster
 from tests.fakes.channels import BufferSink
 from tests.fakes.weights import generate_bf16
 from tests.net.harness import RpcNode, make_node, run_nodes
+from tests.net.test_reverse_dial import FirewallTopology
 
 MIB = 2**20
 CONTENT = generate_bf16(3 * MIB)
@@ -56,6 +58,34 @@ async def test_slow_link_carries_fewer_bytes(monkeypatch: pytest.MonkeyPatch) ->
     wire_bytes = len(CONTENT) - sink.saved_bytes
     assert parent.metrics.value("wire_sent_bytes") == wire_bytes < 0.72 * len(CONTENT)
     assert child.metrics.value("wire_received_bytes") == wire_bytes
+
+
+@pytest.mark.parametrize("is_reversed", [False, True])
+@pytest.mark.parametrize("has_zstandard", [False, True])
+async def test_parent_compresses_only_when_child_has_zstandard(
+    monkeypatch: pytest.MonkeyPatch, has_zstandard: bool, is_reversed: bool
+) -> None:
+    async def serve(channel: PieceChannel) -> None:
+        await channel.receive()
+        await channel.send_piece(1, BytesFile(CONTENT), 0, len(CONTENT), None)
+        await channel.send(END)
+        await channel.receive()
+
+    monkeypatch.setattr(TcpStream, "measure_link_rate", lambda _self: SLOW_BYTES_PER_S)
+    monkeypatch.setattr("gossipcache.net.tls.has_zstandard", lambda: has_zstandard)
+    nodes, sink = (
+        FirewallTopology(FakeCluster(), TrioNetwork()),
+        BufferSink(bytearray(len(CONTENT))),
+    )
+    parent = nodes.firewalled if is_reversed else nodes.scheduler
+    parent.pool.register_channel_handler(serve)
+    async with nodes.run():
+        await nodes.firewalled.echo(nodes.scheduler)
+        channel = await nodes.client.pool.open_channel(parent.node_id)
+        channel.expect_piece(1, sink)
+        await channel.send(PieceRequest(request_id=1, index=0))
+        assert await channel.receive() == END
+    assert bool(sink.saved_bytes) == has_zstandard
 
 
 async def test_rate_limit_counts_compressed_bytes() -> None:

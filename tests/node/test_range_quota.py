@@ -5,7 +5,7 @@ import hashlib
 import pytest
 import trio
 
-from gossipcache.node.commands import blob_sources, read_blob
+from gossipcache.node.fetch import blob_sources, read_blob
 from sim.cluster.invariants.final_checks import list_orphan_files
 from sim.network.fabric import LinkProfile
 from tests.node.fetch.test_fetch import import_directory

@@ -32,6 +32,8 @@ class Row(NamedTuple):
     run: Callable[[Call], object]
     needs_holder: bool = False
     """Whether the call cannot succeed without the other machine."""
+    probes_holder: bool = False
+    """Whether the call may report a silent holder before its timeout."""
 
 
 def _write(call: Call) -> None:
@@ -57,6 +59,9 @@ ROWS = {
     "open": Row(_read, needs_holder=True),
     "open for writing": Row(_write),
     "files": Row(lambda call: call("files", "tree"), needs_holder=True),
+    "snapshot": Row(
+        lambda call: call("snapshot", "tree")["file"], needs_holder=True, probes_holder=True
+    ),
     "export": Row(lambda call: call("export", "file", call.directory / "out"), needs_holder=True),
     "export_files": Row(lambda call: call("export_files", [("file", call.directory / "out")])),
     "exists": Row(lambda call: call("exists", "file")),

@@ -94,8 +94,9 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     (root / "rsh").chmod(0o755)
     with cluster(1, {"gateway.listen": "127.0.0.1:0"}) as (node,):
         node.import_file(root / "data")
-        node.import_file(root / "data", "folder", spread=True)
+        node.import_file(root / "data", "shards", spread=True)
         files = CacheFileSystem(home=str(node.home), skip_instance_cache=True)
+        files.put(str(root / "data"), "folder", recursive=True)
         yield Site(node, GatewayClient(node), files, root)
 
 
@@ -202,6 +203,7 @@ COPIES: dict[str, Callable[[Site, Path], object]] = {
     "export": lambda site, output: site.cache.export("data", output),
     "update": update,
     "folder": lambda site, output: site.cache.export("folder/", output),
+    "spread": lambda site, output: site.cache.export("shards", output),
     "fsspec get": lambda site, output: site.files.get("data", str(output), recursive=True),
     "fsspec put": put_and_get,
     "send": lambda site, output: site.send(str(site.data), output.parent),
@@ -252,13 +254,14 @@ def test_folder_is_exported_with_mode_of_its_source(site: Site, mode: int) -> No
     site.files.put(str(source), f"put/{mode}", recursive=True, mode="create")
 
     site.cache.export(f"spread/{mode}/", output / "exported")
+    site.cache.export(f"put/{mode}/", output / "folder")
     site.files.get(f"put/{mode}", str(output / "got"), recursive=True)
 
-    assert [path.stat().st_mode & 0o777 for path in output.iterdir()] == [mode, mode]
+    assert [path.stat().st_mode & 0o777 for path in output.iterdir()] == [mode] * 3
 
 
 def test_checkout_is_closed_like_its_source(site: Site) -> None:
-    for checkout in (site.cache.get("data"), site.cache.get("folder/")):
+    for checkout in map(site.cache.get, ("data", "folder/", "shards")):
         for name, (_, readers) in SOURCES.items():
             for path in (name, f"{name}.d/inner", f"{name}.d/inner/file"):
                 assert list_readers(checkout / path, checkout) == readers, path

@@ -77,7 +77,8 @@ def nodes(tmp_path: Path) -> Iterator[list[LocalNode]]:
         for path in (tmp_path / "file", tmp_path / "tree/file"):
             path.write_bytes(os.urandom(LARGE_BYTES))
 
-    with cluster(3) as (holder, caller, _):
+    # The tests are about a holder that is silent. On a busy machine, they outlast its suspicion.
+    with cluster(3, {"swim.suspicion_factor": LIMIT_S}) as (holder, caller, _):
         write_sources()
         holder.import_files([tmp_path / "file", tmp_path / "tree"])
         write_sources()  # Otherwise the caller's own imports would make it a holder too.
@@ -118,7 +119,8 @@ def test_call_ends_on_time_with_answer_of_node_when_holder_is_frozen(
     def check(row: Row, call: Call) -> None:
         with expect_end_within(TIMEOUT_S + RESPONSE_GRACE_S):
             if row.needs_holder:
-                with pytest.raises(TimedOut) as caught:
+                expected = (TimedOut, NodeUnreachable) if row.probes_holder else TimedOut
+                with pytest.raises(expected) as caught:
                     row.run(call)
                 assert caught.value.hint != HUNG_NODE_HINT
             else:

@@ -194,12 +194,14 @@ def check_rows(
     check_cells(subtests, {name: partial(check, row, gateway) for name, row in ROWS.items()})
 
 
+@pytest.mark.both_kinds
 def test_listing_is_complete(subtests: pytest.Subtests, tmp_path: Path) -> None:
     with cluster(2, SETTINGS) as (writer, reader):
         publish(GatewayClient(writer), tmp_path)
         check_rows(subtests, check_complete, GatewayClient(reader))
 
 
+@pytest.mark.both_kinds
 def test_listing_has_files_behind_symlinks(subtests: pytest.Subtests, tmp_path: Path) -> None:
     def check(row: Row, gateway: GatewayClient) -> None:
         linked = (
@@ -239,6 +241,7 @@ MISTYPED_REQUESTS = {
 }
 
 
+@pytest.mark.both_kinds
 def test_listing_fails_when_name_is_mistyped(subtests: pytest.Subtests, tmp_path: Path) -> None:
     def check_request(method: str, url: str, depth: str) -> None:
         assert gateway(method, url, headers={"Depth": depth} if depth else {}).status == 404
@@ -266,6 +269,7 @@ def test_listing_fails_when_name_is_mistyped(subtests: pytest.Subtests, tmp_path
         check_cells(subtests, cells)
 
 
+@pytest.mark.both_kinds
 def test_listing_omits_nothing_when_holder_is_off(
     subtests: pytest.Subtests, tmp_path: Path
 ) -> None:

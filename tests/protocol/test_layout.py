@@ -33,13 +33,13 @@ def test_layout_has_no_padding_when_small_or_without_leaves(
     sizes: list[int], leaf_size: int
 ) -> None:
     found = lay_out(dict(enumerate(sizes)), leaf_size)
-    assert found.offsets == [7, 7 + sizes[0], 7 + sizes[0]]
+    assert list(found.offsets) == [7, 7 + sizes[0], 7 + sizes[0]]
     assert (found.size, found.choose_segments()) == (7 + sum(sizes), ())
 
 
 def test_layout_flags_only_large_files() -> None:
     found = lay_out(dict(enumerate([1, 161, 0, 3, 4, 160])), LEAF)
-    assert (found.offsets, found.size) == ([10, 20, 181, 190, 193, 200], 360)
+    assert (list(found.offsets), found.size) == ([10, 20, 181, 190, 193, 200], 360)
     assert found.choose_segments() == (
         (10, 1, False),
         (20, 161, True),

@@ -3,7 +3,6 @@
 import pytest
 import trio
 
-from gossipcache.errors import NoSpace
 from gossipcache.model.config import StoreConfig
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.messages.replication import ReplicationMode
@@ -106,6 +105,13 @@ def test_copy_evicts_only_when_trusted_member_wants_it(
     run_scenario(test)
 
 
+async def outlasts_eviction(cluster: AttackScenario, name: str, blob_id: bytes) -> bool:
+    await cluster.world.run_on_node(
+        name, lambda node: node.services.evictor.collect_garbage(evict_all=True)
+    )
+    return cluster.world.node(name).services.catalog.has_complete_blob(blob_id)
+
+
 @pytest.mark.slow
 def test_upload_protects_blob_from_eviction_for_limited_time() -> None:
     async def test(cluster: AttackScenario) -> None:
@@ -126,16 +132,15 @@ def test_upload_protects_blob_from_eviction_for_limited_time() -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(world.run_on_node, peer, hold_channel)
             await trio.sleep(5.0)
-            with pytest.raises(NoSpace):
-                await world.import_content(small, "mine", SIZE)
+            assert await outlasts_eviction(cluster, small, blob_id)
             await trio.sleep(UPLOAD_PROTECTION_S)
-            await world.import_content(small, "mine", SIZE)
+            assert not await outlasts_eviction(cluster, small, blob_id)
 
     run_scenario(test)
 
 
 @pytest.mark.slow
-def test_import_keeps_copy_when_local_reader_has_it_open() -> None:
+def test_local_reader_keeps_its_copy_until_an_import_needs_the_space() -> None:
     async def test(cluster: AttackScenario) -> None:
         world = cluster.world
         small, _ = await start_with_peers(cluster, 0)
@@ -150,8 +155,8 @@ def test_import_keeps_copy_when_local_reader_has_it_open() -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(world.run_on_node, small, read_slowly)
             await trio.sleep(UPLOAD_PROTECTION_S + 5.0)
-            with pytest.raises(NoSpace):
-                await world.import_content(small, "mine", SIZE)
-        await world.import_content(small, "mine", SIZE)
+            blob_id = get_current(world, small, "model").blob_id
+            assert await outlasts_eviction(cluster, small, blob_id)
+            await world.import_content(small, "mine", SIZE)  # The read goes on from n0.
 
     run_scenario(test)

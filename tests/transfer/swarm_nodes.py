@@ -18,6 +18,7 @@ from gossipcache.system.metrics import Metrics
 from gossipcache.transfer.download.progress import DownloadResult
 from gossipcache.transfer.download.runner import Downloader, PieceDemand
 from gossipcache.transfer.limits import TransferLimits
+from gossipcache.transfer.open_reads import OpenReads
 from gossipcache.transfer.upload.server import PieceServer
 from sim.storage.disk import SimDisk
 from tests.fakes.channels import LinkFaults
@@ -65,6 +66,7 @@ class SwarmNode:
             self.store,
             self.metrics,
             self.downloader.live_pieces,
+            OpenReads(),
             self.limits,
             env.wall_time,
         )

@@ -32,14 +32,16 @@ from gossipcache.errors import Conflict, GossipcacheError, NoSpace
 from gossipcache.home.file_lock import FileLock
 from gossipcache.model.ids import derive_task_id, is_hex_digest
 from gossipcache.model.results import ClusterEntry, StoreLookup
+from gossipcache.model.units import format_size
 from gossipcache.requests import MAX_BATCH_ENTRIES, HexDigest, LookupRequest, TaskQuery
 from gossipcache.system.disk import OsDisk
 
 ORPHAN_TTL_S = 3600.0
 MAX_VERSIONS_PER_TASK = 2
-MAX_TASKS_OVER_QUOTA = 2
 PRUNE_INTERVAL_S = 10.0
 MAX_TASKS_FOR_FULL_SCAN = 100
+MIN_FRACTION_FOR_EARLY_PRUNE = 0.01
+"""A checkout of this much of the quota is worth a scan before it is written."""
 _TRASH_PREFIX = ".trash-"
 
 LookUpTasks = Callable[[Sequence[str]], StoreLookup]
@@ -80,6 +82,31 @@ class CheckoutCache:
         task_id = derive_task_id(task.cid, task.tag).hex()
         version = f"{_shorten_digest(task.digest)}-{size_bytes}"
         return self.path.joinpath(task_id, version, _derive_file_name(task.cid))
+
+    def make_room(
+        self, name: str, size_bytes: int, sources: Sequence[tuple[str, str]], look_up: LookUpTasks
+    ) -> None:
+        """Remove the checkouts that a new one leaves no room for, or raise `NoSpace`.
+
+        `sources` has the task id and the digest of each entry that it is a copy of.
+        """
+        versions = [(task_id, _shorten_digest(digest)) for task_id, digest in sources]
+        store = look_up([task_id for task_id, _ in versions])
+        if _is_current(versions, store) and _is_imported(versions, set(store.imported)):
+            return
+        if size_bytes > store.quota_bytes:
+            size_gib = -(-size_bytes // 2**30)
+            raise NoSpace(
+                f"cannot get {name!r}: its {format_size(size_bytes)} exceed this machine's quota"
+                f" of {format_size(store.quota_bytes)}",
+                "read it with open() or read_many(), or copy it to a path of your own with"
+                f" export(), or run 'gossipcache node restart --quota {size_gib}GiB'",
+            )
+        if size_bytes >= MIN_FRACTION_FOR_EARLY_PRUNE * store.quota_bytes:
+            with suppress(GossipcacheError, OSError):
+                checkouts = self.scan()
+                store = look_up(list_task_ids(checkouts))
+                self._remove_checkouts(_select_expired(checkouts, store, size_bytes))
 
     def get_or_create(
         self,
@@ -190,7 +217,7 @@ class CheckoutCache:
         """Remove and return all checkouts whose content is not stored as the current version."""
         checkouts = self.scan()
         store = look_up(list_task_ids(checkouts))
-        orphans = [checkout for checkout in checkouts if not _is_current(checkout, store)]
+        orphans = [item for item in checkouts if not _is_current(item.versions, store)]
         if not dry_run:
             self._empty_trash()  # A killed process may have left trash behind.
             orphans = self._remove_checkouts(orphans)
@@ -243,43 +270,53 @@ def look_up_tasks(client: ControlClient, task_ids: Sequence[str]) -> StoreLookup
     digests: dict[str, str] = {}
     deleted: tuple[str, ...] = ()
     superseded: dict[str, tuple[str, ...]] = {}
+    imported: tuple[str, ...] = ()
     quota_bytes = 0
     for start in range(0, len(task_ids), MAX_BATCH_ENTRIES):
         page = client.send(LookupRequest(tuple(task_ids[start : start + MAX_BATCH_ENTRIES])))
         digests |= page.digests
         deleted += page.deleted
         superseded |= page.superseded
+        imported += page.imported
         quota_bytes = page.quota_bytes
-    return StoreLookup(digests, quota_bytes, deleted, superseded)
+    return StoreLookup(digests, quota_bytes, deleted, superseded, imported)
 
 
-def _select_expired(checkouts: Sequence[Checkout], store: StoreLookup) -> Iterator[Checkout]:
-    """Yield the expired checkouts, and start the grace period for newly orphaned ones."""
-    versions = Counter[str]()
-    over_quota: set[str] = set()
-    free_bytes, deleted = store.quota_bytes, set(store.deleted)
+def _select_expired(
+    checkouts: Sequence[Checkout], store: StoreLookup, new_bytes: int = 0
+) -> Iterator[Checkout]:
+    """Yield the expired checkouts, and start the grace period for newly orphaned ones.
+
+    Each must fit in what the newer ones leave of the quota, including one of `new_bytes` that is
+    about to be written. The store cannot see to that: it neither counts nor evicts a linked file.
+    """
+    versions, has_oversized = Counter[str](), False
+    free_bytes, deleted = store.quota_bytes - new_bytes, set(store.deleted)
+    imported = set(store.imported)
     for checkout in sorted(checkouts, key=lambda checkout: checkout.last_get_ns, reverse=True):
         if not checkout.is_complete or checkout.has_any(deleted):
             yield checkout
             continue
         versions[checkout.task_id] += 1
         marker = checkout.directory / ".orphaned"
+        is_newest = versions[checkout.task_id] == 1
         is_recent = versions[checkout.task_id] <= MAX_VERSIONS_PER_TASK
         # A folder that has gained a file still has all those of its older checkouts.
-        is_current = not checkout.members and _is_current(checkout, store)
+        is_current = _is_current(checkout.versions, store) and (is_newest or not checkout.members)
+        # Content larger than the quota is never stored, so its absence means nothing.
+        is_oversized = is_newest and checkout.size_bytes > store.quota_bytes
         if is_current or (is_recent and _is_stored(checkout, store)):
             with suppress(OSError):
                 marker.unlink()
-            free_bytes -= checkout.size_bytes
-            continue
-        # Content larger than the quota is never stored, so its absence means nothing.
-        has_ttl = checkout.size_bytes <= store.quota_bytes or versions[checkout.task_id] > 1
-        if not is_recent or (has_ttl and _start_or_check_grace_period(marker)):
+        elif not is_recent or (not is_oversized and _start_or_check_grace_period(marker)):
             yield checkout
-        elif checkout.size_bytes <= free_bytes:
+            continue
+        if is_current and _is_imported(checkout.versions, imported):
+            continue
+        if checkout.size_bytes <= free_bytes:
             free_bytes -= checkout.size_bytes
-        elif checkout.task_id in over_quota or len(over_quota) < MAX_TASKS_OVER_QUOTA:
-            over_quota.add(checkout.task_id)
+        elif is_oversized and not has_oversized:
+            has_oversized = True  # It may be a private result, which `get` cannot bring back.
         else:
             yield checkout
 
@@ -305,10 +342,10 @@ def _is_used_since_scan(checkout: Checkout) -> bool:
     return checkout.last_get_ns != (checkout.directory / ".lock").stat().st_mtime_ns
 
 
-def _is_current(checkout: Checkout, store: StoreLookup) -> bool:
+def _is_current(versions: Iterable[tuple[str, str]], store: StoreLookup) -> bool:
     return all(
         _shorten_digest(store.digests.get(task_id, "")) == digest_prefix
-        for task_id, digest_prefix in checkout.versions
+        for task_id, digest_prefix in versions
     )
 
 
@@ -319,6 +356,11 @@ def _is_stored(checkout: Checkout, store: StoreLookup) -> bool:
         if digest_prefix not in map(_shorten_digest, digests):
             return False
     return True
+
+
+def _is_imported(versions: Iterable[tuple[str, str]], imported: Container[str]) -> bool:
+    """Return whether the content stays here anyway. With `--link`, it may exceed the quota."""
+    return all(task_id in imported for task_id, _ in versions)
 
 
 def list_task_ids(checkouts: Iterable[Checkout]) -> list[str]:

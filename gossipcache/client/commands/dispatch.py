@@ -127,7 +127,7 @@ def delete_name(
     if not isinstance(found, TaskQuery):
         return delete_folder(connect(), found, request, open_checkouts())
     try:
-        result = connect().send(request)
+        result = connect().send(replace(request, task=found))
     except EntryNotFound as error:
         if found.cid.endswith("/") and not request.local:  # The folder may have another tag.
             explain_miss(connect, found, error)

@@ -60,15 +60,20 @@ def collect_status(client: ControlClient) -> StatusResult:
     transfers: tuple[TransferInfo, ...] = ()
     with suppress(NodeUnreachable, TimedOut):
         transfers = send(requests.TransfersRequest()).transfers
-    caches = _get_cache_sizes(overview) | {node.id: CacheSize(node.store_bytes, node.quota_bytes)}
+    caches = {node.id: CacheSize(node.store_bytes, node.quota_bytes)} | _get_cache_sizes(overview)
     return StatusResult(node, members, disk, transfers, problems, caches)
 
 
 def _get_cache_sizes(overview: ClusterOverview) -> dict[str, CacheSize]:
     return {
-        member.id: CacheSize(member.usage.store_bytes, member.usage.quota_bytes)
+        member.id: CacheSize(
+            store_bytes=usage.store_bytes,
+            quota_bytes=usage.quota_bytes,
+            kept_bytes=usage.store_bytes - usage.evictable_bytes,
+            evictable_bytes=usage.evictable_bytes,
+        )
         for member in overview.members
-        if member.usage is not None and member.state == "alive" and not member.failure
+        if (usage := member.usage) is not None and member.state == "alive" and not member.failure
     }
 
 

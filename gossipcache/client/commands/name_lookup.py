@@ -7,7 +7,7 @@ from contextlib import contextmanager, suppress
 from msgspec.structs import replace
 
 from gossipcache.client.transport.api import ControlClient
-from gossipcache.errors import Conflict, EntryNotFound, GossipcacheError, UsageError
+from gossipcache.errors import Conflict, EntryNotFound, GossipcacheError, NotFound, UsageError
 from gossipcache.model.hints import format_command
 from gossipcache.model.ids import encode_task_name
 from gossipcache.model.results import ResolveResult
@@ -15,6 +15,7 @@ from gossipcache.requests import (
     CopyRequest,
     ListRequest,
     ResolveRequest,
+    StatRequest,
     StatusRequest,
     TaskQuery,
 )
@@ -46,12 +47,18 @@ def find_target(connect: Connect, task: TaskQuery) -> TaskQuery | Folder:
 
 
 def find_deletion_target(connect: Connect, task: TaskQuery) -> TaskQuery | Folder:
-    """Like `find_target`, but never drop the slash, and prefer an entry that hides a folder."""
+    """Like `find_target`, but prefer an entry that hides a folder, and do not drop the slash.
+
+    Only a spread directory may have a slash, as it had when `import --spread` created a folder.
+    """
     encode_task_name(task.cid, "")
     if not task.cid.endswith("/"):
         return task
     folder = list_folder(connect(), task)
-    if not folder.entries or any(entry.name == task.cid for entry in folder.files):
+    if not folder.entries:
+        stripped = strip_slash(task)
+        return stripped if find_spread_directory(connect(), task) == stripped.cid else task
+    if any(entry.name == task.cid for entry in folder.files):
         return task
     check_unconstrained(task)
     return folder
@@ -97,6 +104,19 @@ def try_resolve(client: ControlClient, task: TaskQuery) -> ResolveResult | None:
     request = ResolveRequest(TaskQuery(task.cid, task.tag), linger=False, fails_fast=True)
     with suppress(GossipcacheError):  # Without a quorum, a miss has other types than a `NotFound`.
         return client.send(request)
+    return None
+
+
+def find_spread_directory(client: ControlClient, prefix: TaskQuery) -> str | None:
+    """Return the spread directory whose name, with a slash, starts `prefix`. It may be lost.
+
+    We try the shortest name first, so that none is looked up as a path inside a directory.
+    """
+    for end in (at for at, char in enumerate(prefix.cid) if at and char == "/"):
+        with suppress(NotFound, UsageError):
+            found = client.send(StatRequest(TaskQuery(prefix.cid[:end], prefix.tag), holders=False))
+            if found.kind == "tree":
+                return found.name if found.is_spread else None
     return None
 
 

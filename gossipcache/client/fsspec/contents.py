@@ -39,9 +39,11 @@ _WRITE_MODES = ("wb", "xb", "ab")
 class ContentFileSystem(StrictFileSystem):
     """The part of `CacheFileSystem` through which a program reads and writes bytes."""
 
-    def __init__(self, cache: Cache, *, whole: bool, copies: int | None, **options: Any) -> None:
+    def __init__(
+        self, cache: Cache, *, whole: bool, copies: int | None, spread: bool, **options: Any
+    ) -> None:
         super().__init__(cache, ParquetFooters(), **options)
-        self._whole, self._copies = whole, copies
+        self._whole, self._copies, self._spread = whole, copies, spread
         self._thread_state = threading.local()
 
     def isfile(self, path: str) -> bool:
@@ -216,6 +218,7 @@ class ContentFileSystem(StrictFileSystem):
             Deadline(),
             is_exclusive=is_exclusive,
             copies=self._copies,
+            spread=self._spread,
             autocommit=autocommit,
             writer_type=AppendWriter if mode == "ab" else FileWriter,
         )

@@ -73,7 +73,7 @@ def _select(files: Selection, path: str, depth: int | None) -> list[ClusterEntry
     check_not_root("delete", name, path)
     entries = [*filter(None, [files.listed.find(name, tag)]), *files.listed.list_below(name, tag)]
     if not entries:
-        files._look_up(name, tag)  # Raises unless it is in an imported directory.
+        files.resolve(name, tag)  # Raises unless it is in an imported directory.
         raise make_member_error("delete", path)
     if depth is None:
         return entries

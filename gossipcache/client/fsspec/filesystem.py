@@ -8,6 +8,7 @@ import os
 from collections.abc import Sequence
 from typing import Any
 
+import msgspec
 from fsspec.callbacks import DEFAULT_CALLBACK, Callback
 from fsspec.implementations.local import make_path_posix
 from fsspec.utils import stringify_path
@@ -34,8 +35,8 @@ class CacheFileSystem(ContentFileSystem):
     """An fsspec file system backed by the cluster's entries.
 
     Writing a file replaces the file with that name. See `Cache` for the `home` and `start`
-    arguments, `Cache.open` for `whole`, and `Cache.import_file` for `copies`, which applies to
-    every file that is written.
+    arguments, `Cache.open` for `whole`, and `Cache.import_file` for `copies` and `spread`, which
+    apply to every file that is written.
     """
 
     def __init__(
@@ -45,12 +46,15 @@ class CacheFileSystem(ContentFileSystem):
         start: bool = True,
         whole: bool = False,
         copies: int | None = None,
+        spread: bool = False,
         **options: Any,
     ) -> None:
         refuse_tag(options)
-        # fsspec passes the value of $FSSPEC_GOSSIPCACHE_COPIES as a string.
+        # fsspec passes the values of $FSSPEC_GOSSIPCACHE_COPIES and the like as strings.
         copies = None if copies is None else int(copies)
-        super().__init__(Cache(home, start=start), whole=whole, copies=copies, **options)
+        spread = _parse_spread(spread)
+        cache = Cache(home, start=start)
+        super().__init__(cache, whole=whole, copies=copies, spread=spread, **options)
 
     def put(
         self,
@@ -201,6 +205,13 @@ class CacheFileSystem(ContentFileSystem):
     def rm_file(self, path: str) -> None:
         """Delete one file on all nodes. `path` is not a pattern."""
         delete_scopes(Selection(self), [(path, 0)])
+
+
+def _parse_spread(value: bool | str) -> bool:
+    try:
+        return msgspec.convert(value, bool, strict=False)
+    except msgspec.ValidationError:
+        raise ValueError(f"invalid spread: {value!r}\nhint: use true or false") from None
 
 
 def _is_path(value: object) -> bool:

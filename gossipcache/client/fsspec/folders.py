@@ -35,7 +35,7 @@ def remove_folder(files: ContentFileSystem, path: str) -> None:
     name, tag = files._split(path)
     check_not_root("delete", name, path)
     try:
-        info = files.info(path)
+        info = files._describe(path)
     except FileNotFoundError:
         return  # A folder without a marker has vanished with its last file.
     if info["type"] == "file":

@@ -30,8 +30,15 @@ from gossipcache.client.fsspec.paths import (
 )
 from gossipcache.client.library.cache import Cache
 from gossipcache.client.transport.api import ControlClient
+from gossipcache.errors import GossipcacheError
 from gossipcache.model.results import ListedPath, PathPage, StatResult
-from gossipcache.requests import MAX_LISTING_DEPTH, ListPathsRequest, StatRequest, TaskQuery
+from gossipcache.requests import (
+    MAX_LISTING_DEPTH,
+    ListPathsRequest,
+    ResolveRequest,
+    StatRequest,
+    TaskQuery,
+)
 from gossipcache.system.paths import make_os_error
 
 _COMPONENT_PATTERN = re.compile("/*[^/]+")
@@ -83,6 +90,23 @@ class StrictFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has 
 
     def info(self, path: str, **options: Any) -> FileInfo:
         """Return the size, type, digest, ETag and mtime of `path`, or raise `FileNotFoundError`."""
+        try:
+            return self._describe(path, **options)
+        except FileNotFoundError:
+            self._raise_explained_miss(*self._split(path))
+            raise
+
+    def _raise_explained_miss(self, name: str, tag: str) -> None:
+        """Raise the error of a read, which names other tags or an expiry, unlike a lookup's.
+
+        Return if there is no such error, because another failure must not replace a certain miss.
+        """
+        request = ResolveRequest(TaskQuery(name, tag), linger=False, fails_fast=True)
+        with suppress(GossipcacheError), translate_errors(join_tag(name, tag)):
+            self._connect().send(request)
+
+    def _describe(self, path: str, **options: Any) -> FileInfo:
+        """Do what `info` does, for a caller that expects a miss and discards its error."""
         refuse_tag(options)
         path = self._strip_protocol(path)
         name, tag = split_tag(path)
@@ -240,7 +264,7 @@ class StrictFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has 
 
     def _find_type(self, path: str, **options: Any) -> str | None:
         with suppress(FileNotFoundError):
-            return str(self.info(path, **options)["type"])
+            return str(self._describe(path, **options)["type"])
         return None
 
     def walk(

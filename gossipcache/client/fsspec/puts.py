@@ -85,6 +85,7 @@ def _build_import(files: ContentFileSystem, lpath: str, rpath: str, mask: int) -
         name,
         tag,
         copies=files._copies,
+        spread=files._spread,
         replace=True,
         strict=True,
         spares_directory=True,

@@ -59,11 +59,11 @@ class Selection(StrictFileSystem):
             known[self._split(info["name"])] = info
         return infos
 
-    def info(self, path: str, **options: Any) -> FileInfo:
+    def _describe(self, path: str, **options: Any) -> FileInfo:
         key = self._split(path)
         known = self._files.get(key) or self._directories.get(key)
         if known is None:
-            return super().info(path, **options)
+            return super()._describe(path, **options)
         return known | {"name": self._strip_protocol(path)}
 
     def put_file(self, lpath: str, rpath: str, **_options: Any) -> None:
@@ -131,7 +131,8 @@ class Selection(StrictFileSystem):
         """Raise `NodeUnreachable` where an export would wait for a lost holder to return."""
         found = self.resolve(name, tag)
         entry = _get_entry_name(name, found), tag
-        if found.origin != "cache" and entry not in self._reachable:
+        # The files of a spread directory are on different machines.
+        if found.origin != "cache" and (found.is_spread or entry not in self._reachable):
             self._stat(name, tag)
         self._reachable.add(entry)
 

@@ -16,7 +16,16 @@ Downloads can hold all slots for files. `get` then looks first whether it needs 
 import math
 import os
 import resource
-from collections.abc import AsyncIterator, Awaitable, Buffer, Callable, Coroutine, Iterator
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Buffer,
+    Callable,
+    Collection,
+    Coroutine,
+    Iterable,
+    Iterator,
+)
 from contextlib import (
     AbstractAsyncContextManager,
     AsyncExitStack,
@@ -52,6 +61,7 @@ from gossipcache.client.commands.once import FileSlots
 from gossipcache.client.library.arguments import AnyPath, require_byte_view
 from gossipcache.client.library.cache import Cache
 from gossipcache.client.library.file import WRITE_BUFFER_BYTES, EntryWriter, TextEntryWriter
+from gossipcache.client.library.snapshot import Snapshot
 from gossipcache.client.transport.deadline import Deadline
 from gossipcache.errors import UsageError, is_thread_limit, make_thread_limit_error
 from gossipcache.model.results import (
@@ -429,6 +439,7 @@ class AsyncCache:
         copies: int | None = None,
         no_wait: bool = False,
         pin: bool = False,
+        spread: bool = False,
         if_digest: str | None = None,
         timeout_s: float | None = None,
     ) -> AbstractAsyncContextManager[AsyncEntryFile[bytes]]: ...
@@ -465,6 +476,7 @@ class AsyncCache:
         copies: int | None = None,
         no_wait: bool = False,
         pin: bool = False,
+        spread: bool = False,
         if_digest: str | None = None,
         timeout_s: float | None = None,
     ) -> AbstractAsyncContextManager[AsyncEntryFile[str]]: ...
@@ -501,6 +513,25 @@ class AsyncCache:
                 file.discard()
             await async_file._slot.aclose()
 
+    @asynccontextmanager
+    async def snapshot(
+        self,
+        name: str,
+        tag: str = "",
+        *,
+        digest: str | None = None,
+        version: Version | None = None,
+        timeout_s: float | None = None,
+    ) -> AsyncIterator[AsyncSnapshot]:
+        """Open one version of a directory for an `async with` block; see `Cache.snapshot`."""
+        take = partial(
+            Cache.snapshot, name=name, tag=tag, digest=digest, version=version, timeout_s=timeout_s
+        )
+        async with _hold_slot(timeout_s):
+            snapshot = await self._run_in_thread(take)
+        with snapshot:
+            yield AsyncSnapshot(self, snapshot, timeout_s)
+
     def watch(
         self, name: str, tag: str = "", *, timeout_s: float | None = None
     ) -> AsyncIterator[EntryVersion]:
@@ -510,6 +541,56 @@ class AsyncCache:
     async def _run_in_thread[R](self, work: Callable[[Cache], R]) -> R:
         cache = self._cache._clone()
         return await _call_in_thread(cache, partial(work, cache))
+
+
+class AsyncSnapshot(Collection[str]):
+    """The paths of a `Snapshot`, with async reads. `AsyncCache.snapshot` yields it.
+
+    Attributes:
+        digest: See `Snapshot`.
+        version: See `Snapshot`.
+    """
+
+    digest: str
+    version: int
+
+    def __init__(self, cache: AsyncCache, snapshot: Snapshot, timeout_s: float | None) -> None:
+        self.digest, self.version = snapshot.digest, snapshot.version
+        self._cache, self._snapshot, self._timeout_s = cache, snapshot, timeout_s
+
+    def __len__(self) -> int:
+        return len(self._snapshot)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._snapshot)
+
+    def __contains__(self, path: object) -> bool:
+        return path in self._snapshot
+
+    async def read(self, path: str) -> bytes:
+        """Return the content of a file, or raise `KeyError` if the snapshot has no such path."""
+        async with _hold_slot(self._timeout_s):
+            return await self._cache._run_in_thread(lambda cache: self._bind(cache)[path])
+
+    async def read_many(self, paths: Iterable[str]) -> tuple[bytes, ...]:
+        """Return the contents of many files in order; see `Snapshot.read_many`."""
+        async with _hold_slot(self._timeout_s):
+            return await self._cache._run_in_thread(
+                lambda cache: self._bind(cache).read_many(paths)
+            )
+
+    @asynccontextmanager
+    async def open(self, path: str) -> AsyncIterator[AsyncEntryFile[bytes]]:
+        """Open a file for reading, for an `async with` block."""
+        cache = self._cache._cache._clone()
+        async with _hold_slot(self._timeout_s):
+            file = await _call_in_thread(cache, partial(self._bind(cache).open, path))
+        yield AsyncEntryFile[bytes](cache, file, self._timeout_s)
+        file.close()
+
+    def _bind(self, cache: Cache) -> Snapshot:
+        """Return a copy whose requests go through `cache`, so that a cancellation ends them."""
+        return self._snapshot._with_connect(cache._connect)
 
 
 class AsyncEntryFile[AnyStr: (bytes, str)]:

@@ -34,10 +34,12 @@ from gossipcache.client.commands.maintenance import collect_garbage, collect_sta
 from gossipcache.client.commands.name_lookup import (
     check_has_versions,
     find_target,
+    list_folder_tags,
     look_up_name,
 )
 from gossipcache.client.commands.once import UNLIMITED_SLOTS, get_or_create, move_output
 from gossipcache.client.commands.prefix_delete import delete_entries, plan_deletion
+from gossipcache.client.commands.spread_listing import list_with_spread_files
 from gossipcache.client.library.arguments import (
     AnyContent,
     AnyPath,
@@ -66,6 +68,7 @@ from gossipcache.errors import (
     FAILOVER_ERRORS,
     EntryNotFound,
     GossipcacheError,
+    NodeUnreachable,
     UsageError,
     WrongType,
     use_basic_hints,
@@ -107,7 +110,7 @@ from gossipcache.requests import (
 from gossipcache.system.filesystem import ROOT_UID
 lazy from gossipcache.client.commands.folders.entry_exports import is_small
 lazy from gossipcache.client.commands.folders.export import export_folder
-lazy from gossipcache.client.commands.spread.command import import_spread
+lazy from gossipcache.client.library.snapshot import Snapshot
 lazy from gossipcache.model.folder_results import (
     FolderCopyResult,
     FolderExportResult,
@@ -237,8 +240,9 @@ class Cache:
             pin: Keep later versions on this node too; see `pin`.
             link: Allow the node to link to the file, or to the large files of a directory, instead
                 of copying. They must not be modified afterwards.
-            spread: Import each file of a directory as the entry "`name`/FILE", on trusted machines
-                that have room. Calling it again resumes, and deletes nothing.
+            spread: Store it on the trusted machines that have room. A directory may then be larger
+                than any one of them, and calling this again resumes its import. A file must fit
+                on this machine, but only until it has arrived.
             follow_links: Import the targets of symlinks in a directory instead of the links.
             times: Record modification times, which exports restore. They become part of a
                 directory's digest.
@@ -254,7 +258,6 @@ class Cache:
             Conflict: If the name already has different content, or `if_digest` does not match.
             IntegrityError: If `name` is a digest that does not match the content.
             NoSpace: If the content does not fit in the cache.
-            PartialFailure: With `spread`, if only some of the files were imported.
             SourceChanged: If the file is modified during the import.
             TimedOut: If the import takes longer than `timeout_s`.
             UsageError: If `path` does not exist.
@@ -279,9 +282,7 @@ class Cache:
         )
         path_filter = PathFilter.from_patterns(include, exclude, read_exclude_files(exclude_from))
         client = self._start_call(timeout_s)
-        if not spread:
-            return import_path(client, request, progress, path_filter)
-        return import_spread(client, request, progress, path_filter)
+        return import_path(client, request, progress, path_filter)
 
     def import_bytes(
         self,
@@ -294,6 +295,7 @@ class Cache:
         copies: int | None = None,
         no_wait: bool = False,
         pin: bool = False,
+        spread: bool = False,
         replace: bool = False,
         if_digest: str | None = None,
         timeout_s: float | None = None,
@@ -323,6 +325,7 @@ class Cache:
             ttl_s,
             copies,
             pin=pin,
+            spread=spread,
             replace=replace,
             no_wait=no_wait,
             if_digest=if_digest,
@@ -340,6 +343,7 @@ class Cache:
         tag: str = "",
         by_digest: bool = False,
         copies: int | None = None,
+        spread: bool = False,
         replace: bool = False,
         timeout_s: float | None = None,
     ) -> tuple[ImportResult, ...]:
@@ -359,7 +363,7 @@ class Cache:
         """
         deadline = Deadline(timeout_s)
         imports = to_import_requests(
-            files, tag=tag, by_digest=by_digest, copies=copies, replace=replace
+            files, tag=tag, by_digest=by_digest, copies=copies, spread=spread, replace=replace
         )
         outcomes = import_files(self._clone()._connect(deadline), imports)
         return require_success("import", [item.path for item in imports], outcomes)
@@ -388,14 +392,14 @@ class Cache:
             A path under `~/.cache/gossipcache`, or under `files` in an explicitly chosen home. It
             is valid while the node stores the content, and for an hour afterwards. It expires
             earlier after `delete` or `gc`, once `get` has returned two newer versions, or if
-            checkouts exceed the node's quota. You may delete it at any time.
+            newer checkouts need the node's quota. You may delete it at any time.
 
         Raises:
             EntryNotFound: If the entry does not exist.
             Conflict: If a file of a folder is replaced faster than it can be read.
             NodeUnreachable: If no node with a copy is reachable.
             IntegrityError: If the content fails verification.
-            NoSpace: If there is not enough disk space.
+            NoSpace: If it is larger than the node's quota, or there is not enough disk space.
             TimedOut: If the download takes longer than `timeout_s`.
         """
         task = TaskQuery(name, tag, digest, publisher, version)
@@ -442,9 +446,11 @@ class Cache:
         if info.path:
             # The same path may be a deleted name, whose checkouts are removed at once.
             key = replace(key, tag=derive_task_id(task.cid, task.tag).hex())
+        entry_name = task.cid.rstrip("/").removesuffix(f"/{info.path}") if info.path else task.cid
+        sources = [(derive_task_id(entry_name, task.tag).hex(), info.digest)]
         is_stored = info.origin == "cache"
         return self._provide_checkout(
-            client, key, info.size, write, list_roles, is_stored=is_stored
+            client, key, info.size, sources, write, list_roles, is_stored=is_stored
         )
 
     def _get_folder(
@@ -480,20 +486,27 @@ class Cache:
 
         # The prefix may be the name of a deleted marker too.
         key = TaskQuery(task.cid, task.task_id.hex(), folder.compute_digest())
-        return self._provide_checkout(client, key, folder.size, write, list_roles, folder.files)
+        sources = [(entry.entry_id, entry.digest) for entry in folder.files]
+        return self._provide_checkout(
+            client, key, folder.size, sources, write, list_roles, folder.files
+        )
 
     def _provide_checkout(
         self,
         client: ControlClient,
         key: TaskQuery,
         size_bytes: int,
+        sources: Sequence[tuple[str, str]],
         write: Callable[..., None],
         list_roles: Callable[[], Sequence[CopyRole | None]],
         members: Sequence[ClusterEntry] = (),
         *,
         is_stored: bool = False,
     ) -> Path:
-        """Return the checkout `key`. `list_roles` describes the copies that it may link to."""
+        """Return the checkout `key`. `list_roles` describes the copies that it may link to.
+
+        For `sources`, see `CheckoutCache.make_room`.
+        """
 
         def unlink_needed_files(path: Path) -> None:
             """Replace hard links to a copy that the cluster needs. No mode keeps root out."""
@@ -512,7 +525,10 @@ class Cache:
         checkouts, look_up = self._open_checkouts(), partial(look_up_tasks, client)
         slots = self._file_slots
         hold_slot = slots.hold_for_output if is_stored else slots.hold_for_download
-        if slots is UNLIMITED_SLOTS or os.path.exists(checkouts.locate(key, size_bytes)):
+        exists = os.path.exists(checkouts.locate(key, size_bytes))
+        if not exists:
+            checkouts.make_room(key.cid, size_bytes, sources, look_up)
+        if slots is UNLIMITED_SLOTS or exists:
             hold_slot = nullcontext
         with hold_slot(client.deadline.remaining_s):
             return checkouts.get_or_create(
@@ -676,6 +692,7 @@ class Cache:
         copies: int | None = None,
         no_wait: bool = False,
         pin: bool = False,
+        spread: bool = False,
         if_digest: str | None = None,
         timeout_s: float | None = None,
     ) -> EntryWriter: ...
@@ -712,6 +729,7 @@ class Cache:
         copies: int | None = None,
         no_wait: bool = False,
         pin: bool = False,
+        spread: bool = False,
         if_digest: str | None = None,
         timeout_s: float | None = None,
     ) -> TextEntryWriter: ...
@@ -749,8 +767,8 @@ class Cache:
             errors: For text, as in the built-in `open`.
             newline: For text, as in the built-in `open`.
             timeout_s: Limits each wait, as for a socket: opening, reading, writing and closing.
-            **options: For writing, those of `import_file`: `ttl_s`, `copies`, `no_wait`, `pin` and
-                `if_digest`. For reading, `digest`, `publisher`, `version`, and:
+            **options: For writing, those of `import_file`: `ttl_s`, `copies`, `no_wait`, `pin`,
+                `spread` and `if_digest`. For reading, `digest`, `publisher`, `version`, and:
 
                 - `path`: See `read`, which also describes `name`.
                 - `whole`: Whether to download the rest of the file in the background (the
@@ -811,6 +829,7 @@ class Cache:
         copies: int | None = None,
         no_wait: bool = False,
         pin: bool = False,
+        spread: bool = False,
         if_digest: str | None = None,
         autocommit: bool = True,
         writer_type: type[EntryWriter] = EntryWriter,
@@ -825,6 +844,7 @@ class Cache:
             ttl_s,
             copies,
             pin=pin,
+            spread=spread,
             replace=not is_exclusive,
             if_digest="none" if is_exclusive else if_digest,
             spares_directory=not is_exclusive and if_digest is None,
@@ -857,6 +877,43 @@ class Cache:
         """
         task = TaskQuery(name, tag, digest, publisher, version)
         return self._start_call(timeout_s).send(requests.FilesRequest(task))
+
+    def snapshot(
+        self,
+        name: str,
+        tag: str = "",
+        *,
+        digest: str | None = None,
+        version: Version | None = None,
+        timeout_s: float | None = None,
+    ) -> Snapshot:
+        """Return one version of a directory, as a mapping from its files' paths to their content.
+
+            with cache.snapshot("images") as images:
+                data = images["cat/1.jpg"]
+
+        A cached file is read from the store and verified in this process, without a request. The
+        version stays readable while the snapshot is open, unless its name is deleted or expires.
+
+        Args:
+            name: A directory, or a subdirectory of one, such as "images/train".
+            timeout_s: Limits each wait, as for `open`.
+
+        Raises:
+            EntryNotFound: If the entry does not exist.
+            NodeUnreachable: If no node with a copy is reachable.
+            UsageError: If it is a file or a folder.
+        """
+        task = TaskQuery(name.removesuffix("/"), tag, digest, version=version)
+        try:
+            return Snapshot(self._connect, requests.SnapshotRequest(task), timeout_s)
+        except EntryNotFound:
+            if tag not in list_folder_tags(partial(self._start_call, timeout_s), task.cid):
+                raise
+        raise UsageError(
+            f"cannot take a snapshot of {task.display_name}: it is a folder, which has no versions",
+            "export the folder, and import the result as one directory",
+        )
 
     def export(
         self,
@@ -1296,7 +1353,8 @@ class Cache:
     ) -> tuple[ClusterEntry | LocalEntry, ...]:
         """List the entries of the whole cluster, sorted by name and tag.
 
-        Each mirrored model, image or bucket is one item of the kind "mirror".
+        Each mirrored model, image or bucket is one item of the kind "mirror". If `prefix` leads
+        into a spread directory, as "images/" does, each of its files is one item.
 
         Args:
             prefix: List only names that start with this string.
@@ -1308,7 +1366,7 @@ class Cache:
         client = self._start_call(timeout_s)
         if local:
             return client.send(requests.LocalListRequest(prefix))
-        return client.list_with_mirrored(prefix, strict=True).entries
+        return list_with_spread_files(client, prefix, strict=True).entries
 
     def usage(self, prefix: str = "", *, timeout_s: float | None = None) -> DiskUsage:
         """Measure everything that takes space on this node, and say why it is there.
@@ -1359,6 +1417,8 @@ class Cache:
         """Return a client with `deadline`, starting the node first if necessary and allowed."""
         deadline.check("call the node")
         client = self._client.with_deadline(deadline)
+        if client.is_aborted:
+            raise NodeUnreachable("the request was cancelled")
         if not client.has_idle_connection():
             self._check_not_on_node_thread()
             announce = partial(print, file=sys.stderr)

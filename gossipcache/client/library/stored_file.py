@@ -5,14 +5,14 @@ space of a deleted or evicted entry, where the node could neither count nor free
 also gives nobody access that the store's permissions do not.
 """
 
+import os
 from bisect import bisect_right
-from contextlib import closing
+from collections.abc import Callable, Sequence
 from itertools import accumulate
-from pathlib import PurePath
 
 from gossipcache.errors import IntegrityError
 from gossipcache.model.results import StoredLocation
-from gossipcache.system.disk import OsDisk
+from gossipcache.system.accelerators import open_nonblocking
 from gossipcache.transfer.merkle import DigestTree, hash_leaves
 
 BLOCK_BYTES = 16 * 1024
@@ -33,9 +33,7 @@ class StoredFile:
     def __init__(self, location: StoredLocation) -> None:
         self._location = location
         self._leaves = DigestTree(location.digests)
-        self._paths = [PurePath(extent.path) for extent in location.extents]
         self._starts = list(accumulate((extent.size for extent in location.extents), initial=0))
-        self._disk = OsDisk()
 
     def read_leaf(self, offset: int) -> memoryview:
         """Return the bytes from `offset` to the end of its leaf, or to the end of the file."""
@@ -70,14 +68,40 @@ class StoredFile:
 
     def _read(self, start: int, stop: int) -> memoryview:
         """Return a range of the extents, unverified but complete. The last leaf may be short."""
-        stop, parts = min(stop, self._starts[-1]), []
-        while start < stop:
-            index = bisect_right(self._starts, start) - 1
-            count = min(stop, self._starts[index + 1]) - start
-            offset = self._location.extents[index].offset + start - self._starts[index]
-            with closing(self._disk.open(self._paths[index], "read")) as file:
-                parts.append(file.read_at(offset, count))
-            if len(parts[-1]) < count:
-                raise IntegrityError(f"cannot read {self._paths[index]}: it is too short")
-            start += count
-        return memoryview(b"".join(parts))
+        stop = min(stop, self._starts[-1])
+        data = read_extents(self._starts, self._locate, start, stop)
+        if len(data) < stop - start:
+            raise IntegrityError(f"cannot read offset {start}: the stored file is too short")
+        return memoryview(data)
+
+    def _locate(self, index: int) -> tuple[str, int]:
+        extent = self._location.extents[index]
+        return extent.path, extent.offset
+
+
+def read_extents(
+    starts: Sequence[int], locate: Callable[[int], tuple[str, int] | None], start: int, stop: int
+) -> bytes:
+    """Return a range of content, unverified, or as much of its start as the store has.
+
+    `starts` has the offset of each extent, and then the end of the last. `locate` returns the file
+    that has an extent, and its offset there.
+    """
+    parts, stop = [], min(stop, starts[-1])
+    while start < stop:
+        index = bisect_right(starts, start) - 1
+        place = locate(index)
+        if place is None:
+            break
+        path, offset = place
+        descriptor = open_nonblocking(path, os.O_RDONLY | os.O_NOFOLLOW)
+        try:
+            count = min(stop, starts[index + 1]) - start
+            part = os.pread(descriptor, count, offset + start - starts[index])
+        finally:
+            os.close(descriptor)
+        if not part:
+            break
+        parts.append(part)
+        start += len(part)
+    return b"".join(parts)

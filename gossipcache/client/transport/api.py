@@ -58,6 +58,7 @@ from gossipcache.model.results import (
     FetchResult,
     ImportResult,
     ProgressCallback,
+    SnapshotResult,
 )
 from gossipcache.model.version import API_REVISION
 from gossipcache.requests import (
@@ -73,12 +74,15 @@ from gossipcache.requests import (
     ListRequest,
     MirroredRequest,
     Request,
+    SnapshotReadRequest,
+    SnapshotRequest,
     TaskQuery,
     WatchRequest,
 )
 lazy from gossipcache.client.transport.http import Part
 
 Fields = Mapping[str, object]
+AnyBatchRead = BatchReadRequest | SnapshotReadRequest
 _FileReply = tuple[int, list[bytes] | GossipcacheError, JsonObject | None]
 
 JSON_TYPE = "application/json"
@@ -247,6 +251,13 @@ class ControlClient:
                 response.finish()
             yield result, response.take_fds(), wait_until_verified
 
+    def open_snapshot(self, request: SnapshotRequest) -> tuple[SnapshotResult, int]:
+        """Return the result, and a descriptor that the caller must close."""
+        with closing(self._start(request)) as response:
+            result = decode_result(SnapshotRequest, response.read_result(None))
+            (descriptor,) = response.take_fds()
+            return result, descriptor
+
     @contextmanager
     def open_claim(
         self, request: ClaimRequest, on_progress: ProgressCallback | None
@@ -273,31 +284,32 @@ class ControlClient:
                 return decode_result(ImportRequest, parse_json_object(response.read()))
             return decode_result(ImportRequest, response.read_result(on_progress))
 
-    def upload(
+    def upload[R](
         self,
-        request: ImportRequest,
+        request: Request[R],
         parts: Iterable[Part],
         on_progress: ProgressCallback | None = None,
         fds: Sequence[int] = (),
-    ) -> ImportResult:
-        """Import content by streaming `parts` as the request body, and passing `fds` along."""
+    ) -> R:
+        """Run `request` by streaming `parts` as the request body, and passing `fds` along."""
         with closing(self.start_upload(request, fds)) as upload:
             for part in parts:
                 upload.send(part)
             return upload.finish(on_progress)
 
-    def start_upload(
-        self, request: ImportRequest, fds: Sequence[int] = (), *, is_open_ended: bool = False
-    ) -> Upload:
+    def start_upload[R](
+        self, request: Request[R], fds: Sequence[int] = (), *, is_open_ended: bool = False
+    ) -> Upload[R]:
         """Start an import whose content the caller sends in parts.
 
         If it is open-ended, the caller restarts the deadline for each, so the node is given none.
         """
         headers = {"Content-Type": OCTET_STREAM_TYPE}
         return Upload(
+            request,
             self._start(
                 request, headers, is_open_ended=is_open_ended, fds=fds, expect_continue=True
-            )
+            ),
         )
 
     def run_batch[R](
@@ -324,16 +336,16 @@ class ControlClient:
             response.finish()
 
     def read_batch(
-        self, request: BatchReadRequest, files: Sequence[str | FileRanges]
+        self, request: AnyBatchRead, files: Sequence[str | FileRanges]
     ) -> Generator[_FileReply]:
         """Yield the index, the ranges or the error, and the result of each file, as they arrive.
 
         A name stands for one range with all of the content. Only an export has results.
         """
-        valid = []
+        valid, tag = [], request.tag if isinstance(request, BatchReadRequest) else ""
         for index, file in enumerate(files):
             try:
-                encode_task_name(file if isinstance(file, str) else file.name, request.tag)
+                encode_task_name(file if isinstance(file, str) else file.name, tag)
             except UsageError as error:
                 yield index, error, None
             else:
@@ -349,7 +361,7 @@ class ControlClient:
                 yield index, error, None
 
     def _read_files(
-        self, request: BatchReadRequest, files: Sequence[str | FileRanges]
+        self, request: AnyBatchRead, files: Sequence[str | FileRanges]
     ) -> Generator[_FileReply]:
         body, parts = msgspec.json.encode(files), dict[int, dict[int, list[bytes]]]()
         if len(body) > MAX_BATCH_BODY_BYTES:

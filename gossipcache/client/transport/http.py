@@ -33,6 +33,7 @@ from gossipcache.home.directory import SYSTEM_SOCKET, Home, short_socket_path
 from gossipcache.home.node_lock import is_locked
 from gossipcache.model.warnings import QUEUE_HEADER, WARNING_HEADER
 from gossipcache.requests import HealthRequest
+from gossipcache.system.accelerators import advise_socket, is_refusal
 from gossipcache.system.fd_passing import (
     MAX_FDS,
     get_peer_uid,
@@ -142,7 +143,7 @@ class HttpConnection:
             raise
 
     def _connect_to_node(self, timeout_s: float) -> None:
-        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
+        advise_socket(self._socket, socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
         self._socket.setblocking(False)
         try:
             self._connect(self._home.control_path, timeout_s)
@@ -390,9 +391,9 @@ class _SocketStream(io.RawIOBase):
                 self._wait_for(select.POLLOUT)
                 continue
             except OSError as error:
-                if error.errno != errno.EINVAL:
+                if not is_refusal(error):
                     raise
-                data = os.read(part.pipe, remaining)  # This kernel cannot splice to a Unix socket.
+                data = os.read(part.pipe, remaining)
                 self.send_all(data)
                 moved = len(data)
             if not moved:

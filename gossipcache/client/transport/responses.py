@@ -22,13 +22,11 @@ from gossipcache.errors import (
 from gossipcache.model.fields import JsonObject
 from gossipcache.model.results import (
     ContentResult,
-    ImportResult,
     Progress,
     ProgressCallback,
 )
 from gossipcache.requests import (
     ContentRequest,
-    ImportRequest,
     Request,
 )
 lazy from gossipcache.client.transport.http import Part
@@ -168,13 +166,14 @@ class ApiResponse:
             self._release(self.connection, self._response.is_complete and self.connection.reusable)
 
 
-class Upload:
+class Upload[R]:
     """A request whose body is still being sent. Closing it before `finish` cancels the operation.
 
     `response` has status 100, so the node is reading and no part is lost to a stale connection.
     """
 
-    def __init__(self, response: ApiResponse) -> None:
+    def __init__(self, request: Request[R], response: ApiResponse) -> None:
+        self._request_type = type(request)
         self._response = response
 
     def send(self, part: Part) -> None:
@@ -183,7 +182,7 @@ class Upload:
             self._read_result(None)
             raise NodeUnreachable("the node closed the connection mid-request")
 
-    def finish(self, on_progress: ProgressCallback | None = None) -> ImportResult:
+    def finish(self, on_progress: ProgressCallback | None = None) -> R:
         """Complete the body, and return the result of the operation."""
         self._response.connection.send_last_chunk()
         return self._read_result(on_progress)
@@ -191,9 +190,9 @@ class Upload:
     def close(self) -> None:
         self._response.close()
 
-    def _read_result(self, on_progress: ProgressCallback | None) -> ImportResult:
+    def _read_result(self, on_progress: ProgressCallback | None) -> R:
         self._response.read_next_head()
-        return decode_result(ImportRequest, self._response.read_result(on_progress))
+        return decode_result(self._request_type, self._response.read_result(on_progress))
 
 
 class ContentStream:

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
+from gossipcache.daemon.snapshots import SnapshotTables
 from gossipcache.home.directory import Home
 from gossipcache.httpd.exchange import Exchange
 from gossipcache.node.node import Node
@@ -17,6 +18,7 @@ class ApiCall:
     """The query parameters that belong to the request's type."""
     node: Node
     home: Home
+    snapshots: SnapshotTables
     is_admin: bool
     stop: Callable[[], None]
     """Starts a graceful shutdown of the process."""

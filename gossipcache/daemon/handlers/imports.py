@@ -79,6 +79,16 @@ async def import_task(
     return None
 
 
+async def list_wanted_files(call: ApiCall, request: requests.WantedFilesRequest) -> None:
+    async def plan(_progress: ProgressCallback) -> dict[str, bytes]:
+        async with aclosing(call.exchange.iter_body()) as body:
+            importer = call.node.services.spread_importer
+            return {request.result_key: await importer.list_wanted_files(request.to_import(), body)}
+
+    await call.exchange.send_continue()
+    await stream_operation(call, plan)
+
+
 async def import_batch(call: ApiCall, _request: requests.BatchImportRequest) -> None:
     """Import small files. Each entry is a JSON line followed by `bytes` bytes of content."""
     exchange = call.exchange

@@ -22,7 +22,7 @@ from gossipcache.httpd.ndjson import NDJSON_HEADER, encode_entry_error, encode_l
 from gossipcache.httpd.ranges import requested_range, send_content
 from gossipcache.model import results
 from gossipcache.node.commands.read import TaskReader
-from gossipcache.node.commands.read_batch import Chunk
+from gossipcache.node.commands.read_batch import Chunk, Deliver
 from gossipcache.system.concurrency import run_with_background
 from gossipcache.system.filesystem import Buffer
 
@@ -35,13 +35,8 @@ _MEDIA_TYPES = {"file": OCTET_STREAM_MEDIA_TYPE, "tree": "application/x-tar"}
 
 async def read_batch(call: ApiCall, request: requests.BatchReadRequest) -> None:
     """Respond with a frame for each chunk of each file, in the order in which they are read."""
-    exchange, write_lock = call.exchange, trio.Lock()
-    try:
-        files = _BATCH_DECODER.decode(await exchange.read_body(MAX_BATCH_BYTES))
-    except msgspec.DecodeError as error:
-        raise UsageError(
-            "invalid request body: expected a JSON array of names and ranges"
-        ) from error
+    exchange = call.exchange
+    files = await decode_batch(exchange)
     queries, ranges, with_output = [], {}, set()
     for position, file in enumerate(files):
         name = file if isinstance(file, str) else file.name
@@ -54,6 +49,32 @@ async def read_batch(call: ApiCall, request: requests.BatchReadRequest) -> None:
             with_output.add(position)
     if request.for_export and ranges:
         raise UsageError("invalid request body: an export takes no ranges")
+
+    await call.node.services.batch_reader.read_many(
+        queries,
+        ranges,
+        await start_batch_response(exchange),
+        fails_fast=request.fails_fast,
+        for_export=request.for_export,
+        with_output=with_output,
+        timeout_s=request.timeout_s,
+    )
+    # The head, which usually carries the warnings, has preceded the lookups.
+    await finish_with_result(exchange, {"warnings": list(exchange.warnings)})
+
+
+async def decode_batch(exchange: Exchange) -> list[str | requests.FileRanges]:
+    try:
+        return _BATCH_DECODER.decode(await exchange.read_body(MAX_BATCH_BYTES))
+    except msgspec.DecodeError as error:
+        raise UsageError(
+            "invalid request body: expected a JSON array of names and ranges"
+        ) from error
+
+
+async def start_batch_response(exchange: Exchange) -> Deliver:
+    """Send the head of the response, and return the function that sends its frames."""
+    write_lock = trio.Lock()
 
     async def deliver(chunks: Sequence[Chunk]) -> None:
         parts: list[Buffer] = []
@@ -74,17 +95,7 @@ async def read_batch(call: ApiCall, request: requests.BatchReadRequest) -> None:
             await exchange.write(b"".join(parts))
 
     await exchange.start_response(200, [NDJSON_HEADER], is_ndjson=True)
-    await call.node.services.batch_reader.read_many(
-        queries,
-        ranges,
-        deliver,
-        fails_fast=request.fails_fast,
-        for_export=request.for_export,
-        with_output=with_output,
-        timeout_s=request.timeout_s,
-    )
-    # The head, which usually carries the warnings, has preceded the lookups.
-    await finish_with_result(exchange, {"warnings": list(exchange.warnings)})
+    return deliver
 
 
 async def get_content(call: ApiCall, request: requests.ContentRequest) -> None:
@@ -97,7 +108,7 @@ async def _send_content(call: ApiCall, request: requests.ContentRequest) -> None
     exchange, task = call.exchange, request.task
     if request.resumable:
         exchange.mark_resumable()
-    async with call.node.open_reader(
+    opening = call.node.open_reader(
         task,
         path=request.path,
         prefetch=not request.sparse,
@@ -105,9 +116,12 @@ async def _send_content(call: ApiCall, request: requests.ContentRequest) -> None
         outlasts_outage=request.outlasts_outage,
         local=request.local,
         timeout_s=request.timeout_s,
-    ) as reader:
+    )
+    inspector = call.node.services.inspector
+    async with opening as reader, inspector.spread.guard_file(reader, is_needed=request.fails_fast):
         if request.only_if_file:
             reader.check_is_file()
+        await reader.lay_out_archive()
         headers, etag = exchange.request.headers, _format_etag(reader)
         if headers.get("if-match") not in (None, etag):
             raise Conflict(

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Any
 
 from gossipcache import requests
-from gossipcache.daemon.handlers import administration, exports, imports, reads, tasks
+from gossipcache.daemon.handlers import administration, exports, imports, reads, snapshots, tasks
 from gossipcache.daemon.handlers.call import ApiCall
 from gossipcache.requests import Request
 
@@ -83,11 +83,13 @@ _ROUTES: tuple[tuple[type[Request[Any]], Callable[[ApiCall, Any], object]], ...]
     requests.PinsRequest.handled_by(lambda call, _: call.node.services.pins.list_pins()),
     requests.BatchImportRequest.handled_by(imports.import_batch),
     requests.BatchReadRequest.handled_by(reads.read_batch),
+    requests.SnapshotReadRequest.handled_by(snapshots.read_snapshot),
     requests.BatchCopyRequest.handled_by(tasks.copy_batch),
     requests.BatchDeleteRequest.handled_by(tasks.delete_batch),
     requests.BatchPushRequest.handled_by(tasks.push_task),
     # One task
     requests.ImportRequest.handled_by(imports.import_task),
+    requests.WantedFilesRequest.handled_by(imports.list_wanted_files),
     requests.StatRequest.handled_by(tasks.stat_task),
     requests.DeleteRequest.handled_by(
         lambda call, request: call.node.delete(request, or_mirrored=True)
@@ -113,6 +115,7 @@ _ROUTES: tuple[tuple[type[Request[Any]], Callable[[ApiCall, Any], object]], ...]
         )
     ),
     requests.FilesRequest.handled_by(tasks.list_files),
+    requests.SnapshotRequest.handled_by(snapshots.open_snapshot),
     requests.LocationRequest.handled_by(tasks.locate_file),
     requests.ContentRequest.handled_by(reads.get_content),
     requests.ContentHeadRequest.handled_by(reads.get_content),

@@ -1,6 +1,7 @@
 """The handlers that describe, claim and place tasks, and send the client no content."""
 
 from functools import partial
+from itertools import batched
 from typing import Any
 
 import trio
@@ -10,6 +11,7 @@ from gossipcache.daemon.handlers.call import ApiCall
 from gossipcache.daemon.handlers.progress_stream import finish_with_outcomes, stream_operation
 from gossipcache.daemon.handlers.request_body import read_batch_requests
 from gossipcache.errors import UsageError
+from gossipcache.httpd.exchange import JSON_HEADER
 from gossipcache.httpd.ndjson import NDJSON_HEADER, encode_line
 from gossipcache.model import results
 from gossipcache.model.ids import is_listed
@@ -19,6 +21,8 @@ from gossipcache.node.names.resolver import get_inner_path
 from gossipcache.system.filesystem import list_parent_paths, list_top_names
 from gossipcache.transfer.download.manager import DOWNLOAD_LINGER_S
 
+FILES_PER_WRITE = 2**13
+
 
 async def list_tasks(call: ApiCall, request: requests.ListRequest) -> Any:
     """Serve a `ListRequest`, or the `LocalListRequest` that shares its route."""
@@ -27,7 +31,8 @@ async def list_tasks(call: ApiCall, request: requests.ListRequest) -> Any:
     # Decoding every manifest of a large store would stall the event loop for seconds.
     maintenance = call.node.services.maintenance
     stored = await trio.to_thread.run_sync(maintenance.list_tasks, request.prefix)
-    return {"entries": [task for task in stored if is_listed(task.name, task.retention)]}
+    listed = [task for task in stored if is_listed(task.name, task.retention)]
+    return {"entries": await maintenance.add_shards(listed)}
 
 
 async def stat_task(call: ApiCall, request: requests.StatRequest) -> results.StatResult:
@@ -76,6 +81,7 @@ async def resolve_task(call: ApiCall, request: requests.ResolveRequest) -> resul
         parent_paths=list_parent_paths(paths) if paths else (),
         mask=mask,
         copy_role=role,
+        is_spread=manifest.is_spread,
     )
 
 
@@ -132,12 +138,21 @@ async def claim_task(call: ApiCall, request: requests.ClaimRequest) -> None:
 
 async def list_files(
     call: ApiCall, request: requests.FilesRequest
-) -> tuple[results.DirectoryFile, ...]:
+) -> tuple[results.DirectoryFile, ...] | None:
     async with call.node.open_reader(
         request.task, prefetch=False, may_evict=False, timeout_s=request.timeout_s
     ) as reader:
         paths = await reader.list_readable_files() if reader.kind == "tree" else ()
-    return tuple(file for file in paths if not file.path.endswith("/"))
+    files = (file for file in paths if not file.path.endswith("/"))
+    if len(paths) <= FILES_PER_WRITE:
+        return tuple(files)
+    # The same document, without holding all of it, or stalling the node while it is encoded.
+    await call.exchange.start_response(200, [JSON_HEADER])
+    await call.exchange.write(b'{"files":[')
+    for number, batch in enumerate(batched(files, FILES_PER_WRITE, strict=False)):
+        await call.exchange.write(b"," * bool(number) + encode_line(batch).strip(b"[]\n"))
+    await call.exchange.finish(b"]}\n")
+    return None
 
 
 async def locate_file(call: ApiCall, request: requests.LocationRequest) -> results.StoredLocation:

@@ -1,12 +1,30 @@
-// Actions on an entry that move no content through the browser: push, pin, roll back and delete.
+// Actions on an entry or a folder that move no content through the browser: push, pin, roll back and delete.
 
-import { NodeError, call, callEntry, makeChangedError } from "./api.js";
-import { fail, form, notify } from "./dialogs.js";
+import { NodeError, call, callEntry, callFolder, makeChangedError } from "./api.js";
+import { fail, form, notify, warn } from "./dialogs.js";
 import { address, announceChange, bytes, currentPrefix, entryTitle, formatCount, h, safeText } from "./elements.js";
 
-export async function push(entry) {
+export function push(entry) {
+  return askForTargets(entry, listCompleteHolders(entry), async (options) => {
+    const complete = reportMissing(await callEntry("POST", entry, "push", options));
+    if (!complete.length) return;
+    // The result covers only the targets of the push, so the other holders have to be looked up.
+    const latest = await callEntry("GET", entry).catch(() => entry); // The push has succeeded anyway.
+    const holders = new Set([...listCompleteHolders(latest), ...complete.map((one) => one.node)]);
+    notify(`${formatCount(holders.size, "machine has", "machines have")} `, entryTitle(entry), ".");
+  });
+}
+
+export function pushFolder(folder) {
+  return askForTargets(folder, [], async (options) => {
+    const complete = reportMissing(await callFolder("POST", folder, "push", options));
+    if (complete.length) notify("Pushed ", entryTitle(folder), ` to ${formatCount(complete.length, "machine")}.`);
+  });
+}
+
+// Offer the machines other than `holders`. `send` receives the options of the request.
+async function askForTargets(entry, holders, send) {
   const { members } = await call("GET", "members");
-  const holders = listCompleteHolders(entry);
   const alive = members.filter((one) => one.state === "alive");
   const zones = [...new Set(alive.map((one) => one.zone).filter(Boolean))].sort();
   const choices = [
@@ -21,25 +39,21 @@ export async function push(entry) {
     submit: "Push",
     run: async (values, job) => {
       if (!values.has("to")) throw new NodeError({ code: "usage", message: "cannot push: no machine is selected", hint: "" });
-      const { copies } = await callEntry("POST", entry, "push", {
+      await send({
         body: { to: values.getAll("to") },
         onProgress: (news) => job.report(h("progress", { max: news.total_bytes || 1, value: news.done_bytes }),
           h("span", {}, news.waits_for || `${bytes(news.done_bytes)} of ${bytes(news.total_bytes)}`)),
       });
       announceChange();
-      await reportPush(entry, copies);
     },
   });
 }
 
-// `copies` covers only the targets of the push, so the other holders have to be looked up.
-async function reportPush(entry, copies) {
+// Report the targets that a push has missed, and return the others.
+function reportMissing({ copies }) {
   const { complete = [], missing = [] } = Object.groupBy(copies, (one) => one.state);
   for (const one of missing) fail({ message: `cannot push to ${one.name}: ${one.cause}`, hint: "" });
-  if (!complete.length) return;
-  const latest = await callEntry("GET", entry).catch(() => entry); // The push has succeeded anyway.
-  const holders = new Set([...listCompleteHolders(latest), ...complete.map((one) => one.node)]);
-  notify(`${formatCount(holders.size, "machine has", "machines have")} `, entryTitle(entry), ".");
+  return complete;
 }
 
 function listCompleteHolders(entry) {
@@ -67,7 +81,8 @@ export function rollBack(entry) {
 }
 
 export function remove(entry) {
-  const copies = entry.holders.length ? ` (${formatCount(entry.holders.length, "copy", "copies")})` : ""; // Unreachable ones are not listed.
+  const count = entry.fewest_copies ?? entry.holders.length; // Unreachable ones are not listed.
+  const copies = count ? ` (${formatCount(count, "copy", "copies")})` : "";
   const panelAddress = location.hash;
   return form({
     title: "Delete everywhere?",
@@ -81,6 +96,24 @@ export function remove(entry) {
       const late = result.copies.filter((one) => !one.dropped).map((one) => one.name);
       notify("Deleted ", entryTitle(entry), ".", late.length ? ` These machines will remove their copies later: ${late.join(", ")}.` : "");
       if (location.hash === panelAddress) location.hash = address({ prefix: currentPrefix() });
+      announceChange();
+    },
+  });
+}
+
+export function removeFolder(folder, { hasOtherTags }) {
+  const folderAddress = location.hash;
+  return form({
+    title: "Delete everywhere?",
+    about: h("span", {}, entryTitle(folder), ` will be deleted from all machines (${formatCount(folder.files, "entry", "entries")}, ${bytes(folder.size)}).`,
+      hasOtherTags ? " Entries with other tags stay." : "", " This cannot be undone."),
+    submit: "Delete",
+    isDangerous: true,
+    run: async () => {
+      const { degraded } = await callFolder("DELETE", folder, "", { query: { digest: folder.digest } }).catch(explainFailedCondition);
+      if (degraded) warn("Deleted ", entryTitle(folder), " provisionally, because too many machines are offline.");
+      else notify("Deleted ", entryTitle(folder), ".");
+      if (location.hash === folderAddress && !hasOtherTags) location.hash = address({ prefix: folder.name.replace(/[^/]*\/$/, "") });
       announceChange();
     },
   });

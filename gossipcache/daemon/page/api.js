@@ -83,6 +83,11 @@ export function callEntry(method, { name, tag }, part = "", options = {}) {
   return call(method, part ? `entry/${part}` : "entry", { ...options, query: { name, tag, ...options.query } });
 }
 
+// Like `callEntry`, for a name that ends with a slash.
+export function callFolder(method, { name, tag }, part = "", options = {}) {
+  return call(method, part ? `folder/${part}` : "folder", { ...options, query: { name, tag, ...options.query } });
+}
+
 // `stat` also describes a folder, and a path inside a directory.
 export function isEntry(stat) {
   return !stat.path && stat.kind !== "folder";

@@ -19,7 +19,7 @@ export function save(entry, path = "") {
   frames.append(frame);
   if (frames.children.length > MAX_FRAMES) frames.firstChild.remove();
 
-  const fields = { token: token.get(), name: entry.name, tag: entry.tag, path };
+  const fields = { token: token.get(), name: entry.name, tag: entry.tag, path: encodeURIComponent(path) }; // A form rewrites line breaks.
   const request = h("form", { method: "post", action: "save", target: frame.name, hidden: true },
     ...Object.entries(fields).map(([field, value]) => h("input", { type: "hidden", name: field, value })));
   document.body.append(request);

@@ -66,9 +66,9 @@ export function announceChange() {
 }
 
 // Return a function that tells whether a text has all the words of `search`.
-// It ignores case, and whether accents are composed, which differs between operating systems.
+// It ignores case and accents, whether or not they are composed.
 export function createMatcher(search) {
-  const fold = (text) => text.toLowerCase().normalize("NFC");
+  const fold = (text) => text.toLowerCase().normalize("NFD").replace(/[\u0300-\u036f]/g, "").normalize("NFC");
   const words = fold(search).split(/\s+/);
   return (text) => {
     const folded = fold(text);

@@ -3,6 +3,7 @@
 import { call } from "./api.js";
 import { address, age, announceChange, bytes, createMatcher, formatCount, h, incompleteWarning, named, node, safeText, show } from "./elements.js";
 import { draw as drawEntry } from "./entry.js";
+import * as folder from "./folder.js";
 import { importFile } from "./uploads.js";
 
 const MAX_ENTRIES = 20000; // Beyond this many entries, search falls back to a prefix query on the node.
@@ -43,7 +44,7 @@ export function frame() {
   return [h("div", { class: "columns" },
     h("section", { class: "list" },
       h("div", { class: "toolbar" }, search, summary, h("button", { class: "primary write", onclick: () => importFile(prefix) }, "Import…")),
-      breadcrumbs,
+      breadcrumbs, folder.frame(),
       h("div", { class: "scroll", onkeydown: onArrowKey }, table, rest)),
     panel)];
 }
@@ -55,6 +56,7 @@ export async function refresh(query, signal) {
     prefix = query.get("prefix") ?? "";
     entries = entries.filter((entry) => entry.name.startsWith(prefix));
     isLoaded = false;
+    folder.hide();
     search.value = "";
     drawn = PAGE_ROWS;
   }
@@ -76,6 +78,7 @@ async function load(signal) {
   isLoaded = true;
   isComplete = !typed && !lastPages[0].next;
   silent = lastPages[0].silent;
+  if (!typed) folder.refresh(prefix, entries, { isLarge: !isComplete });
   draw();
 }
 
@@ -159,7 +162,7 @@ function groupByPrefix(found) {
     if (!shared || members.every((entry) => entry.name === members[0].name)) return members;
     const newest = members.reduce((a, b) => (b.created_at > a.created_at ? b : a));
     const size = members.reduce((sum, entry) => sum + entry.size, 0);
-    const copies = members.reduce((fewest, entry) => Math.min(fewest, entry.copies), Infinity);
+    const copies = members.reduce((fewest, entry) => Math.min(fewest, isLost(entry) ? 0 : entry.copies || 1), Infinity);
     return { ...newest, name: shared, tag: "", size, copies, members };
   });
 }
@@ -187,13 +190,14 @@ function empty() {
 }
 
 function prefixRow({ name, size, copies, members, publisher, created_at: createdAt }) {
+  const lostCount = members.filter(isLost).length;
   return h("tr", { "data-key": name, class: "prefix" },
     h("th", { scope: "row" }, h("div", { class: "named" }, h("a", { href: address({ prefix: name }) }, safeText(name.slice(prefix.length))),
       h("span", { class: "count" }, countKinds(members)))),
     h("td", { class: "kind" }),
     h("td", { class: "size number" }, bytes(size)),
-    h("td", { class: "copies" }, h("span", { class: `number${copies < 2 ? " few" : ""}` }, copies),
-      members.some((entry) => entry.copies > copies) ? h("span", { class: "holders" }, " or more") : null),
+    h("td", { class: "copies" }, ...(lostCount ? [h("strong", { class: "error" }, `${lostCount.toLocaleString("en")} missing`)]
+      : [renderCopies(copies), members.some((entry) => entry.copies > copies) ? h("span", { class: "holders" }, " or more") : null])),
     h("td", { class: "publisher" }, node(publisher)),
     h("td", { class: "age number" }, age(createdAt)));
 }
@@ -207,10 +211,19 @@ function row(entry) {
     h("th", { scope: "row" }, title),
     h("td", { class: "kind" }, describeKind(entry)),
     h("td", { class: "size number" }, bytes(entry.size)),
-    h("td", { class: "copies" }, h("span", { class: `number${entry.copies < 2 ? " few" : ""}` }, entry.copies), " ",
-      h("span", { class: "holders" }, ...entry.holders.flatMap((one, at) => [at ? ", " : "", node(one)]))),
+    h("td", { class: "copies" }, isLost(entry) ? h("strong", { class: "error" }, "missing") : renderCopies(entry.copies), " ",
+      h("span", { class: "holders" }, entry.is_spread && entry.holders.length ? "spread over " : "", ...entry.holders.flatMap((one, at) => [at ? ", " : "", node(one)]))),
     h("td", { class: "publisher" }, node(entry.publisher)),
     h("td", { class: "age number" }, age(entry.created_at)));
+}
+
+// An empty file needs no copy, and a mirror fetches its files again.
+function isLost({ copies, size, kind }) {
+  return !copies && size > 0 && kind !== "mirror";
+}
+
+function renderCopies(count) {
+  return h("span", { class: `number${count < 2 ? " few" : ""}` }, count);
 }
 
 function describeKind({ kind }) {

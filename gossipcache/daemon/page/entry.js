@@ -1,13 +1,14 @@
 // The details panel for one entry: its metadata, copies, versions and files.
 
 import { callEntry, isEntry } from "./api.js";
-import { address, age, announceChange, bytes, currentPrefix, formatCount, h, node, safeText, show } from "./elements.js";
+import { address, age, announceChange, bytes, createMatcher, currentPrefix, formatCount, h, node, safeText, show } from "./elements.js";
 import * as actions from "./actions.js";
 import { fail, renderError, sentence } from "./dialogs.js";
 import { save } from "./downloads.js";
 import { replace } from "./uploads.js";
 
-const MAX_FILES = 500;
+const PAGE_FILES = 500; // Files rendered initially, and added by each "Show more".
+const MAX_FILES_WITHOUT_SEARCH = 10;
 
 const NOT_AN_ENTRY = { code: "not_found", message: "no file or directory is imported under this name", hint: "" };
 
@@ -23,6 +24,9 @@ const ACTIONS = {
 let shown = null; // The latest response, which the action buttons operate on.
 let listing = {}; // The files of the directory with this digest, which never change.
 let requestedDigest = null;
+let fileSearch = "";
+let drawnFiles = PAGE_FILES;
+let redraw = null; // Renders the latest response again.
 
 // Render `entry` in `panel`, or hide the panel if `entry` is null.
 export async function draw(panel, entry, signal) {
@@ -37,12 +41,12 @@ export async function draw(panel, entry, signal) {
   const [stat, history] = [found.value, past.value];
   // Without a holder, only the history says which version this is.
   shown = { ...entry, holders: [], digest: history?.versions.at(-1)?.digest, ...stat, history };
-  const details = () => [...title(entry), ...(stat ? about(shown) : missing(found.reason, history)),
-    ...(history ? versions(history) : []), ...files(stat)];
-  show(panel, ...details());
+  redraw = () => show(panel, ...title(entry), ...(stat ? about(shown) : missing(found.reason, history)),
+    ...(history ? versions(history) : []), ...files(stat));
+  redraw();
   if (stat && needsListing(stat)) {
     await loadListing(stat, signal);
-    if (!signal.aborted) show(panel, ...details());
+    if (!signal.aborted) redraw();
   }
 }
 
@@ -51,6 +55,8 @@ function select(panel, entry) {
   panel.hidden = entry === null;
   if (entry === null) return;
   panel.onclick = act;
+  panel.oninput = onSearch;
+  [fileSearch, drawnFiles] = ["", PAGE_FILES];
   panel.replaceChildren(...title(entry), h("p", { class: "faint" }, "Loading…"));
   panel.scrollTop = 0;
   panel.focus();
@@ -80,12 +86,22 @@ async function loadListing(entry, signal) {
   requestedDigest = null;
 }
 
+function onSearch(event) {
+  [fileSearch, drawnFiles] = [event.target.value, PAGE_FILES];
+  redraw();
+}
+
 async function act(event) {
   const { do: chosen, path } = event.target.closest("button")?.dataset ?? {};
   if (!chosen || !shown) return;
   if (chosen === "list") {
     requestedDigest = shown.digest;
     announceChange();
+    return;
+  }
+  if (chosen === "more") {
+    drawnFiles += PAGE_FILES;
+    redraw();
     return;
   }
   try {
@@ -124,7 +140,7 @@ function about(entry) {
   const called = (id) => node({ node: id, name: entry.names[id] ?? id });
   const facts = {
     Size: `${bytes(entry.size)} in ${formatCount(entry.pieces, "piece")}`,
-    Kind: entry.kind === "tree" ? "directory" : entry.kind,
+    Kind: entry.is_spread ? "spread directory" : entry.kind === "tree" ? "directory" : entry.kind,
     Digest: h("code", {}, entry.digest),
     "Written by": called(entry.publisher),
     Record: h("span", {}, ...[entry.owner, ...entry.replicas].filter(Boolean).flatMap((id, at) => [at ? ", " : "", called(id)])),
@@ -134,15 +150,16 @@ function about(entry) {
     h("div", { class: "actions" }, ...listActions(entry).map((key) => button(key, entry))),
     ...entry.warnings.map((text) => h("p", { class: "note" }, sentence(text))),
     h("dl", {}, ...Object.entries(facts).flatMap(([term, fact]) => [h("dt", {}, term), h("dd", {}, fact)])),
-    h("h3", {}, `Copies (${entry.holders.filter((one) => one.complete).length})`),
+    h("h3", {}, `Copies (${entry.fewest_copies ?? entry.holders.filter((one) => one.complete).length})`),
     entry.holders.length ? h("ul", { class: "holding" }, ...entry.holders.map((one) => holder(one, entry)))
       : h("p", { class: "error" }, "No machine that is online has a copy."),
   ];
 }
 
 function holder(one, entry) {
-  const state = one.reachable ? (one.complete ? "good" : "warn") : "bad";
-  const said = !one.reachable ? "not responding" : one.complete ? "complete" : `${Math.floor((100 * one.pieces) / entry.pieces)} %`;
+  const state = one.reachable ? (one.complete || entry.is_spread ? "good" : "warn") : "bad";
+  const share = entry.is_spread ? bytes(one.size) : `${Math.floor((100 * one.pieces) / entry.pieces)} %`;
+  const said = !one.reachable ? "not responding" : one.complete ? "complete" : share;
   return h("li", { "data-key": one.node }, h("span", { class: `dot ${state}` }), safeText(one.name, { title: `${one.node} at ${one.address}` }),
     one.complete ? null : h("progress", { max: entry.pieces, value: one.pieces }), h("span", { class: "number" }, said));
 }
@@ -156,24 +173,18 @@ function versions({ versions: all, current, previous }) {
     h("span", { class: "number" }, age(one.at, " ago")), one.digest ? h("code", {}, one.digest) : null)))];
 }
 
-function quoteForShell(word) {
-  return /^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", `'"'"'`)}'`;
-}
-
-function formatListCommand(entry) {
-  const words = ["gossipcache", "ls", "--files"];
-  if (entry.tag) words.push("-t", entry.tag);
-  if (entry.name.startsWith("-")) words.push("--");
-  return `'${[...words, entry.name].map(quoteForShell).join(" ")}'`;
-}
-
 function files(entry) {
   if (entry?.kind !== "tree") return [];
   if (listing.digest !== entry.digest) return [h("h3", {}, "Files"), h("button", { "data-do": "list", "data-key": "list" }, "List files")];
   if (!listing.files.length) return [];
-  const hidden = listing.files.length - MAX_FILES;
-  return [h("h3", {}, `Files (${listing.files.length.toLocaleString("en")})`),
-    h("ul", { class: "files" }, ...listing.files.slice(0, MAX_FILES).map(({ path, size }) => h("li", { "data-key": path },
+  const matches = createMatcher(fileSearch);
+  const found = fileSearch ? listing.files.filter(({ path }) => matches(path)) : listing.files;
+  const total = listing.files.length.toLocaleString("en");
+  return [h("h3", { "data-key": "files" }, `Files (${fileSearch ? `${found.length.toLocaleString("en")} of ` : ""}${total})`),
+    listing.files.length > MAX_FILES_WITHOUT_SEARCH ? h("input", { type: "search", "data-key": "search", placeholder: "Search this directory",
+      "aria-label": "Search this directory", autocomplete: "off", spellcheck: "false", value: fileSearch }) : null,
+    h("ul", { class: "files", "data-key": "paths" }, ...found.slice(0, drawnFiles).map(({ path, size }) => h("li", { "data-key": path },
       h("button", { "data-do": "save", "data-path": path }, safeText(path)), h("span", { class: "number" }, bytes(size))))),
-    hidden > 0 ? h("p", { class: "faint" }, `To list the other ${hidden.toLocaleString("en")}, run ${formatListCommand(entry)}.`) : null];
+    found.length > drawnFiles ? h("button", { class: "more", "data-do": "more", "data-key": "more" },
+      `Show more (${(found.length - drawnFiles).toLocaleString("en")} left)`) : null];
 }

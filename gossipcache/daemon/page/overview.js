@@ -24,6 +24,8 @@ const COLUMNS = {
   State: (one) => one.status.rank,
   Build: (one) => `${one.release} ${one.build}`,
   "Cache size": (one) => one.usage?.store_bytes ?? -1,
+  "Must stay": (one) => one.keptBytes ?? -1,
+  "May go": (one) => one.usage?.evictable_bytes ?? -1,
   "Disk free": (one) => -(one.usage?.disk_free_bytes ?? Number.MAX_VALUE),
   Sent: (one) => one.sent[0],
   Received: (one) => one.received[0],
@@ -64,7 +66,7 @@ export async function refresh(_query, signal) {
   points = Math.min(MAX_CHART_POINTS, (Math.ceil(((oldest + 1) * interval) / 60) * 60) / interval + 1);
   const conflicts = listConflicts();
   const schedulers = countSchedulers();
-  show(tiles, healthTile(overview, schedulers, conflicts), machinesTile(), cacheTile(), throughputTile());
+  show(tiles, healthTile(overview, schedulers, conflicts), machinesTile(), cacheTile(local.id), throughputTile());
   show(cards, schedulersCard(overview, schedulers), conflictsCard(conflicts), diskCard(), mirrorsCard(), patchesCard());
   toolbar.hidden = members.length <= MAX_ROWS_WITHOUT_FILTER && !search.value;
   showRows();
@@ -85,7 +87,8 @@ function describe(member, interval) {
     (_, at) => (at >= missed ? rates[at - missed] : isResponding && rates[0]) || 0);
   const [sent, received] = [align(usage?.send_rates), align(usage?.receive_rates)];
   const silence = member.offline_s ?? usage?.age_s ?? null;
-  return { ...member, isResponding, sent, received, silence, status: classify(member) };
+  const keptBytes = usage ? usage.store_bytes - usage.evictable_bytes : null;
+  return { ...member, keptBytes, isResponding, sent, received, silence, status: classify(member) };
 }
 
 // Gossip may count a machine as online although its last report failed, or gives cause for concern.
@@ -143,10 +146,11 @@ function machinesTile() {
   return tile("Machines online", null, present.filter(isUp).length.toLocaleString("en"), `of ${present.length.toLocaleString("en")}${mixed}`);
 }
 
-function cacheTile() {
+function cacheTile(localId) {
   const title = "Cache size on this machine";
-  if (disk === null) return tile(title, null, "–", "not measured yet");
-  return tile(title, null, bytes(disk.total_bytes), `used, ${bytes(disk.free_bytes)} free on disk`);
+  const { usage, keptBytes } = members.find((one) => one.id === localId) ?? {};
+  if (!usage) return tile(title, null, "–", "not measured yet");
+  return tile(title, null, bytes(usage.store_bytes), `${bytes(keptBytes)} must stay, ${bytes(usage.evictable_bytes)} may go`);
 }
 
 function throughputTile() {
@@ -177,7 +181,7 @@ function conflictsCard({ names, count }) {
 
 function diskCard() {
   const parts = Object.entries(disk?.by_reason ?? {}).map(([reason, size]) => `${bytes(size)} ${reason === "previous" ? "previous version" : reason}`);
-  return parts.length ? card("What takes space here", parts.join(", ")) : null;
+  return parts.length ? card("What takes space here", `${bytes(disk.total_bytes)} used on disk: ${parts.join(", ")}`) : null;
 }
 
 function mirrorsCard() {
@@ -226,7 +230,7 @@ function showRows() {
 }
 
 function row(member, top) {
-  const { usage, status, isResponding, silence } = member;
+  const { usage, status, isResponding, silence, keptBytes } = member;
   const number = (text) => h("td", { class: "number" }, text ?? h("span", { class: "faint" }, "–"));
   return h("tr", { "data-key": member.id, class: isResponding ? null : "stale" },
     h("th", { scope: "row" }, safeText(member.name, { title: member.id }), member.zone ? safeText(member.zone, { class: "count" }) : null),
@@ -234,6 +238,8 @@ function row(member, top) {
     renderBuild(member, localBuild),
     h("td", {}, ...(usage ? [h("progress", { max: usage.quota_bytes || 1, value: usage.store_bytes }),
       `${bytes(usage.store_bytes)} `, h("span", { class: "faint" }, `of ${bytes(usage.quota_bytes)}`)] : ["–"])),
+    number(usage && bytes(keptBytes)),
+    number(usage && bytes(usage.evictable_bytes)),
     number(usage && usage.disk_free_bytes !== null ? bytes(usage.disk_free_bytes) : null),
     number(isResponding ? rate(member.sent[0]) : null),
     number(isResponding ? rate(member.received[0]) : null),

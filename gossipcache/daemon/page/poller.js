@@ -39,6 +39,7 @@ export class Poller {
   async run({ getBackoffFactor = () => 0, onSettled }) {
     let previousMs = 0;
     for (;;) {
+      if (this.#attempt.signal.aborted) previousMs = 0; // After a restart, we may be loading another view.
       this.#attempt = new AbortController();
       const { signal } = this.#attempt;
       const startedAt = performance.now();

@@ -1,10 +1,10 @@
 // Import a file, or replace the content of an entry with it.
 
-import { NodeError, callEntry, isEntry, makeChangedError, upload } from "./api.js";
+import { NodeError, call, callEntry, isEntry, makeChangedError, upload } from "./api.js";
 import { form, notify, warn } from "./dialogs.js";
 import { announceChange, bytes, duration, entryTitle, formatCount, h } from "./elements.js";
 
-const DEFAULT_COPIES = 2;
+const NEW_NAME_COPIES = 2;
 
 export function importFile(prefix) {
   const nameField = createTextField("name", { value: prefix, placeholder: "the file's name" });
@@ -20,7 +20,7 @@ export function importFile(prefix) {
       createFileField({ onchange: suggestName }),
       h("label", {}, "Name", nameField),
       h("label", {}, "Tag", createTextField("tag", { placeholder: "none" })),
-      createCopiesField({ value: DEFAULT_COPIES }),
+      createCopiesField({ placeholder: `${NEW_NAME_COPIES} in a cluster, or as before` }),
       h("label", { class: "tick" }, h("input", { type: "checkbox", name: "replace", value: "true" }), "Replace if the name already exists"),
     ],
     submit: "Import",
@@ -30,6 +30,7 @@ export function importFile(prefix) {
       const version = await readCurrentVersion(target);
       const mayReplace = values.has("replace");
       const replaced = mayReplace ? await findEntry(target) : null;
+      if (version === null && !values.get("copies")) values.set("copies", await chooseCopiesOfNewName());
       await send({ target, version, replaced, values, job }).catch((error) => {
         const isNameTaken = error.code === "conflict" && version !== null;
         if (isNameTaken && !mayReplace) error.hint = "select the checkbox to replace it";
@@ -68,6 +69,13 @@ function createCopiesField(attributes) {
   return h("label", {}, "Copies", h("input", { name: "copies", type: "number", min: 1, max: 1000, ...attributes }));
 }
 
+// The node would warn for ever about a copy that no machine can keep.
+async function chooseCopiesOfNewName() {
+  const { members } = await call("GET", "members");
+  const keepers = members.filter((one) => one.is_trusted && one.state !== "left");
+  return keepers.length < NEW_NAME_COPIES ? "" : NEW_NAME_COPIES;
+}
+
 // As with `cp`, a name that ends with a slash is the place for the file.
 function completeName(name, file) {
   return name === "" || name.endsWith("/") ? name + file.name : name;
@@ -82,6 +90,8 @@ async function send({ target, version, replaced, values, job }) {
     job.report(h("progress", { max: file.size || 1, value: sentBytes }),
       h("span", {}, job.isStoppable ? `${bytes(sentBytes)} of ${bytes(file.size)}` : "Creating copies…"));
   }
+  const askBeforeLeaving = (event) => event.preventDefault(); // Leaving the page ends the upload.
+  addEventListener("beforeunload", askBeforeLeaving);
   try {
     const result = await upload(query, file, showProgress, job.signal);
     notify(replaced ? "Replaced " : "Imported ", entryTitle(result), `: ${bytes(result.size)}, ${formatCount(result.copies, "copy", "copies")}.`,
@@ -90,6 +100,8 @@ async function send({ target, version, replaced, values, job }) {
     if (replaced && error.code === "conflict") throw makeChangedError();
     if (!job.signal.aborted) throw error;
     await reportCancellation(target, version);
+  } finally {
+    removeEventListener("beforeunload", askBeforeLeaving);
   }
   announceChange();
 }

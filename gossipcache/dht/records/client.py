@@ -453,7 +453,9 @@ class RecordClient:
 
     # Listing
 
-    async def list_tasks(self, prefix: str, after: TaskName | None) -> TaskListPage:
+    async def list_tasks(
+        self, prefix: str, after: TaskName | None, *, only_spread: bool = False
+    ) -> TaskListPage:
         """Return the next page of tasks whose cid starts with `prefix`.
 
         Every write reaches two of three replicas, so responses from all schedulers but one are
@@ -470,7 +472,7 @@ class RecordClient:
                 await self.local_replica.wait_synced()
         schedulers = self.directory.ring().members or tuple(self.directory.schedulers())
         pages = await self._fetch_pages_once_loaded(
-            schedulers, ListTasksRequest(prefix=prefix, after=after)
+            schedulers, ListTasksRequest(prefix=prefix, after=after, only_spread=only_spread)
         )
         responses = pages.responses
         missing = tuple(node for node in schedulers if node not in responses)

@@ -10,11 +10,19 @@ from math import inf
 from typing import NamedTuple
 
 from msgspec.structs import replace
-from sortedcontainers import SortedList
+from sortedcontainers import SortedList, SortedSet
 
 from gossipcache.dht.records.acceptor import Acceptor, get_replicas
 from gossipcache.dht.records.task_record import TaskRecord, decode_record
-from gossipcache.model.ids import NODE_ID_BYTES, BlobId, NodeId, TaskId, derive_task_id
+from gossipcache.model.ids import (
+    NODE_ID_BYTES,
+    SHARD_CLAIM_PREFIX,
+    BlobId,
+    NodeId,
+    TaskId,
+    derive_task_id,
+    is_shard,
+)
 from gossipcache.model.modes import get_mask
 from gossipcache.protocol.codec import MAX_RESPONSE_ROWS_BYTES
 from gossipcache.protocol.manifest import Manifest
@@ -57,11 +65,16 @@ class NameTable:
     """The tasks stored in an acceptor, sorted by cid and tag.
 
     `get_offer` returns the record to serve in place of the acceptor's, if holders have made offers.
+    `on_spread_changed` is called for a record whose change may have left shards without a name.
     """
 
     def __init__(
-        self, acceptor: Acceptor, get_offer: Callable[[TaskId], TaskRecord | None]
+        self,
+        acceptor: Acceptor,
+        get_offer: Callable[[TaskId], TaskRecord | None],
+        on_spread_changed: Callable[[], None] = lambda: None,
     ) -> None:
+        self._on_spread_changed = on_spread_changed
         self._get_offer = get_offer
         self._acceptor = acceptor
         self._entries = SortedList()
@@ -72,11 +85,19 @@ class NameTable:
         self._ends_at: dict[TaskId, float] = {}
         """When each task was deleted or expires. Purged tasks are removed lazily."""
         self._index_members: set[TaskId] = set()
+        self._spread_names = SortedSet()
+        """The names of which the current or the previous version is a spread directory."""
+        self.has_spread_records = False
+        """Whether there is, or was since the start, a spread directory, a shard or a claim."""
 
     @property
     def has_index_members(self) -> bool:
         """Whether any task has the retention "indexed"."""
         return any(key in self._acceptor.registers for key in self._index_members)
+
+    def list_spread_tasks(self) -> list[TaskId]:
+        """Return the tasks of which the current or the previous version is a spread directory."""
+        return [derive_task_id(*name) for name in self._spread_names]
 
     def is_vacant(self, subtree: str) -> bool:
         """Return whether no record, even of a deletion, has a name below `subtree`."""
@@ -115,6 +136,7 @@ class NameTable:
     def _add_record(self, key: TaskId, record: TaskRecord) -> None:
         self._forget_state(key)
         manifest = record.last_manifest.manifest
+        self._track_spread(record)
         if record.manifest is None:
             self._ends_at[key] = record.version / 1000
             self._tombstone_names[key] = name = manifest.cid, manifest.tag
@@ -125,6 +147,21 @@ class NameTable:
         if manifest.retention == "indexed":
             self._index_members.add(key)
         self.add_name(manifest)
+
+    def _track_spread(self, record: TaskRecord) -> None:
+        manifest, previous = record.last_manifest.manifest, record.previous
+        name = manifest.cid, manifest.tag
+        is_spread = manifest.is_spread or (previous is not None and previous.manifest.is_spread)
+        was_spread = name in self._spread_names
+        if is_spread and record.manifest is not None:
+            self._spread_names.add(name)
+        elif was_spread:
+            self._spread_names.remove(name)
+        if is_spread or was_spread or manifest.cid.startswith(SHARD_CLAIM_PREFIX):
+            self.has_spread_records = True
+            self._on_spread_changed()
+        elif is_shard(manifest.cid):
+            self.has_spread_records = True
 
     def add_name(self, manifest: Manifest) -> None:
         name = manifest.cid, manifest.tag
@@ -138,10 +175,11 @@ class NameTable:
         get_holders: HolderFinder,
     ) -> ListTasksResponse:
         """Return the next tasks in name order, as many as fit in one message."""
-        start = self._entries.bisect_left((message.prefix,))
+        names = self._spread_names if message.only_spread else self._entries
+        start = names.bisect_left((message.prefix,))
         if message.after is not None:
-            start = max(start, self._entries.bisect_right((message.after.cid, message.after.tag)))
-        following: list[Name] = self._entries[start : start + MAX_SCANNED_PER_PAGE + 1]
+            start = max(start, names.bisect_right((message.after.cid, message.after.tag)))
+        following: list[Name] = names[start : start + MAX_SCANNED_PER_PAGE + 1]
         scanned = following[:MAX_SCANNED_PER_PAGE]
         last = scanned[-1] if len(following) > len(scanned) else None
         previous: Name | None = None
@@ -216,6 +254,7 @@ def _summarize(record: TaskRecord) -> _Summary | None:
         upstream=manifest.upstream,
         last_change=record.history[-1].version,
         mask=get_mask(manifest),
+        is_spread=manifest.is_spread,
     )
     expires_at = inf if manifest.expires_at is None else manifest.expires_at
     return _Summary(row, record.manifest.blob_id, manifest.piece_count, expires_at)

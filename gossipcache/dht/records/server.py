@@ -186,6 +186,8 @@ class RecordDependencies:
     """Called when this replica has discarded its records, because it met a higher epoch."""
     on_disk_fault: Callable[[DiskFault], None]
     """Called when the journal becomes unwritable, and with an empty string once it recovers."""
+    on_spread_changed: Callable[[], None] = lambda: None
+    """See `NameTable`."""
 
 
 @dataclass
@@ -253,7 +255,7 @@ class RecordServer:
         self._contact = ContactTracker(
             monotonic_time=trio.current_time, wall_time=self.env.wall_time
         )
-        self._names = NameTable(self.acceptor, self._get_offer)
+        self._names = NameTable(self.acceptor, self._get_offer, self.dependencies.on_spread_changed)
         self._log = WriteAheadLog(
             self.env,
             self.journal_path,
@@ -829,6 +831,15 @@ class RecordServer:
     def has_index_members(self) -> bool:
         """Whether the local replica has a task with the retention "indexed"."""
         return self.is_active and self._names.has_index_members
+
+    @property
+    def has_spread_records(self) -> bool:
+        """Whether the local replica knows of a spread directory, or of what one has left."""
+        return self.is_active and self._names.has_spread_records
+
+    def list_spread_tasks(self) -> list[TaskId]:
+        """Return the tasks in the local replica that have a version which is spread."""
+        return self._names.list_spread_tasks() if self.is_active else []
 
     def list_tags(self, cid: str) -> tuple[str, ...]:
         """Return the tags of `cid` in the local replica.

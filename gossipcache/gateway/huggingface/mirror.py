@@ -9,8 +9,9 @@ caller may read it. Only the caller's own token is used for it. For other conten
 token or else the node's raises the upstream's rate limit. Once a repository is known to be
 restricted, so are the revisions that were cached while it was public.
 
-The mirror does not list a huge commit, nor a gated one for a caller without access. It then looks
-up each file by itself, and repeats the upstream's own pages.
+The mirror does not list a huge commit, nor a gated one for a caller without access. It lists a
+large one only for a caller who asks for all files. Without a listing, it looks up each file by
+itself, and repeats the upstream's own pages.
 """
 
 import hashlib
@@ -57,8 +58,13 @@ CONFIRMED = b"true"
 hub_token: ContextVar[str] = ContextVar("hub_token", default="")
 """The Hub token of the request that is being handled, or empty."""
 
-ListingPolicy = Literal["always", "if_cheap", "never"]
-"""When to provide the files of a commit. That is cheap if they are cached, or take one request."""
+ListingPolicy = Literal["always", "if_prompt", "if_cheap", "never"]
+"""When to provide the files of a commit.
+
+That is cheap if they are cached, or take one request. It is prompt if it takes at most
+`MAX_RESPONSE_DELAY_S`, because clients give up after ten seconds. A slower listing goes on in the
+background.
+"""
 
 _CommitFetch = Callable[[], Awaitable[Commit]]
 
@@ -179,9 +185,17 @@ class HubMirror:
             return commit
         if listing == "never":
             raise UnlistedCommit(commit)
+        if not commit.is_large:
+            listing = "always"  # One request lists it, which is both cheap and prompt.
+        may_fetch = listing != "if_cheap"
+        timeout_s = MAX_RESPONSE_DELAY_S if listing == "if_prompt" else math.inf
         try:
-            may_fetch = listing == "always" or not commit.is_large
-            commit = await self._add_listing(origin, repository, commit, token, may_fetch=may_fetch)
+            with trio.move_on_after(timeout_s) as waiting:
+                commit = await self._add_listing(
+                    origin, repository, commit, token, may_fetch=may_fetch
+                )
+            if waiting.cancelled_caught:
+                raise UnlistedCommit(commit)
             await self._authorize(origin, repository, commit, "", token)
         except HubAccessDenied as error:  # The Hub describes a gated repository to everyone.
             raise UnlistedCommit(replace(commit, is_restricted=True)) from error

@@ -1,9 +1,10 @@
 """A client for the upstream Hugging Face Hub, or any server with the same API."""
 
+import logging
 import math
 import re
-from collections.abc import AsyncGenerator
-from contextlib import aclosing, suppress
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
 from typing import Annotated, get_args
 from urllib.parse import quote
 
@@ -40,6 +41,9 @@ MAX_LISTED_FILES = 50_000
 _OMITTED_METADATA_FIELDS = frozenset(("siblings", "spaces", "widgetData"))
 """Large metadata fields that are not needed to load a model."""
 _GATED_HINT = "request access, and set HF_TOKEN to your Hub token"
+_REFUSED_TOKEN_NOTE = "the Hub refuses the token in gateway.hub_token_file"
+
+_log = logging.getLogger(__name__)
 
 
 class Page(msgspec.Struct):
@@ -68,11 +72,15 @@ class _HubAuth(OriginAuth):
     # The other refusals tell a caller what its token lacks.
     renewal_statuses = frozenset((401,))
 
-    def __init__(self, token: str) -> None:
+    def __init__(self, token: str, on_refusal: Callable[[str], None]) -> None:
         super().__init__(token and f"Bearer {token}")
+        self._token = token
+        self._on_refusal = on_refusal
 
     async def renew(self, response: httpx2.Response, body: bytes) -> None:
         if self.authorization:
+            if response.headers.get("x-error-code") != "GatedRepo":
+                self._on_refusal(self._token)
             self.authorization = ""
             self.generation += 1
 
@@ -84,6 +92,23 @@ class UpstreamHub(OriginClient):
         super().__init__(address, "gateway.hub_origin")
         self._token_file = token_file
         self._anonymous_retry_at = -math.inf
+        self._node_token = ""
+        """What the token file had when it was last read."""
+        self._is_node_token_refused = False
+
+    def _create_auth(self, token: str) -> _HubAuth:
+        return _HubAuth(token, self._report_refusal)
+
+    def _report_refusal(self, token: str) -> None:
+        """Log once that the node's token is refused. The tokens of callers are their own affair."""
+        if token == self._node_token and not self._is_node_token_refused:
+            self._is_node_token_refused = True
+            _log.warning(
+                "%s, so requests have the lower rate limit of anonymous users; write a valid token"
+                " to %s",
+                _REFUSED_TOKEN_NOTE,
+                self._token_file,
+            )
 
     async def select_token(self, token: str) -> str:
         """Return the caller's token, or else the node's, for a request about public content."""
@@ -91,7 +116,10 @@ class UpstreamHub(OriginClient):
             return token
         setting = "gateway.hub_token_file"
         text = await read_credentials_file(self._token_file, setting, "hf auth login")
-        return extract_value(text)
+        node_token = extract_value(text)
+        if node_token != self._node_token:
+            self._node_token, self._is_node_token_refused = node_token, False
+        return node_token
 
     async def has_repository(self, repository: Repository, token: str) -> bool:
         """Return whether the upstream has a repository with this name that the caller can see."""
@@ -109,13 +137,20 @@ class UpstreamHub(OriginClient):
         Raises `HubNotFound` if it does not exist, and `HubAccessDenied` if it is gated.
         """
         selected = await self.select_token(token)
+        is_refused = False
         if selected != token:
             # Even an error could reveal a private repository, so only a public answer counts.
-            with suppress(NotFound, NotPermitted, RequestBlocked):
+            try:
                 commit = await self._fetch_info(repository, revision, selected)
+            except (NotFound, NotPermitted, RequestBlocked) as error:
+                is_refused = isinstance(error, HubRefusal)
+            else:
                 if not commit.is_restricted:
                     return commit
-        return await self._fetch_info(repository, revision, token)
+        commit = await self._fetch_info(repository, revision, token)
+        if is_refused:  # The same request has succeeded without the token.
+            self._report_refusal(selected)
+        return commit
 
     async def list_files(self, repository: Repository, commit: Commit, token: str) -> Commit:
         """Return a commit with all of its files.
@@ -132,7 +167,7 @@ class UpstreamHub(OriginClient):
                 raise UnlistedCommit(commit)
 
         path = f"{_build_api_path(repository)}/tree/{commit.id}?recursive=true"
-        await self.read_json_pages(path, _HubAuth(token), list[_TreeEntry], add_files)
+        await self.read_json_pages(path, self._create_auth(token), list[_TreeEntry], add_files)
         commit = msgspec.structs.replace(commit, files=dict(sorted(files.items())))
         if commit.is_restricted:
             await self.check_access(repository, commit, commit.largest_path, token)
@@ -167,7 +202,9 @@ class UpstreamHub(OriginClient):
     ) -> tuple[str, httpx2.Headers]:
         validate_repo_path(path)  # With "..", the token would reach other repositories.
         url = _build_file_path(repository, commit.id, path)
-        async with self.open("HEAD", url, _HubAuth(token), stay_on_origin=True) as response:
+        async with self.open(
+            "HEAD", url, self._create_auth(token), stay_on_origin=True
+        ) as response:
             return url, response.headers
 
     async def read_api[T](
@@ -175,7 +212,7 @@ class UpstreamHub(OriginClient):
     ) -> list[T]:
         """Fetch the pages of an endpoint of a repository."""
         path = f"{_build_api_path(repository)}/{endpoint}"
-        return await self.read_json_pages(path, _HubAuth(token), kind)
+        return await self.read_json_pages(path, self._create_auth(token), kind)
 
     async def read_page(
         self, repository: Repository, endpoint: str, content: bytes, token: str
@@ -191,11 +228,11 @@ class UpstreamHub(OriginClient):
         """Like `read_page`, but return the response as it is."""
         path = f"{_build_api_path(repository)}/{endpoint}"
         headers = {"content-type": "application/json"} if content else {}
-        return await self.read(path, _HubAuth(token), headers, content=content)
+        return await self.read(path, self._create_auth(token), headers, content=content)
 
     async def fetch_account(self, token: str) -> JsonObject:
         """Return the owner of a token. Raises `HubNotFound` if the token is invalid."""
-        data, _ = await self.read("/api/whoami-v2", _HubAuth(token))
+        data, _ = await self.read("/api/whoami-v2", self._create_auth(token))
         return self.decode_json(data, JsonObject)
 
     async def check_access(
@@ -204,7 +241,9 @@ class UpstreamHub(OriginClient):
         """Raise `NotPermitted` or `HubNotFound` unless the caller may download a file."""
         url, file = _build_file_path(repository, commit.id, path), commit.files.get(path)
         try:
-            async with self.open("HEAD", url, _HubAuth(token), stay_on_origin=True) as response:
+            async with self.open(
+                "HEAD", url, self._create_auth(token), stay_on_origin=True
+            ) as response:
                 headers = response.headers
         except HubNotFound as error:
             if file is None and error.hub_error_code == "EntryNotFound":
@@ -226,7 +265,9 @@ class UpstreamHub(OriginClient):
     ) -> AsyncGenerator[bytes]:
         """Yield the bytes `[start, stop)` of a file."""
         url = _build_file_path(repository, commit.id, path)
-        return self.iter_range(url, _HubAuth(token), {}, commit.files[path].size, start, stop)
+        return self.iter_range(
+            url, self._create_auth(token), {}, commit.files[path].size, start, stop
+        )
 
     async def iter_public_file(
         self, repository: Repository, commit: Commit, path: str, token: str, start: int, stop: int
@@ -278,7 +319,11 @@ class UpstreamHub(OriginClient):
 
     def parse_reason(self, response: httpx2.Response, body: bytes) -> OriginReason:
         headers = response.headers
-        return OriginReason(headers.get("x-error-code", ""), headers.get("x-error-message", ""))
+        message = headers.get("x-error-message", "")
+        is_anonymous = "authorization" not in response.request.headers
+        if response.status_code == 429 and is_anonymous and self._is_node_token_refused:
+            message = f"{message} ({_REFUSED_TOKEN_NOTE})".lstrip()
+        return OriginReason(headers.get("x-error-code", ""), message)
 
     def translate_rejection(
         self, response: httpx2.Response, reason: OriginReason, message: str

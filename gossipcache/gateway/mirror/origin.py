@@ -25,6 +25,7 @@ from gossipcache.gateway.mirror.bodies import (
     read_error_body,
 )
 from gossipcache.gateway.mirror.redirects import check_redirect
+from gossipcache.gateway.mirror.tls import create_http_client
 from gossipcache.httpd.exchange import decode_json, parse_uint
 from gossipcache.model.backoff import Backoff
 
@@ -71,7 +72,7 @@ class OriginClient(ABC):
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Keep the pool open until cancelled. Raises `UsageError` if it cannot be created."""
         try:
-            self._client = httpx2.AsyncClient(
+            self._client = create_http_client(
                 timeout=httpx2.Timeout(READ_TIMEOUT_S, connect=CONNECT_TIMEOUT_S),
                 # The gateway limits its clients, and slow ones must not block the others.
                 limits=httpx2.Limits(max_connections=None, max_keepalive_connections=20),

@@ -3,10 +3,10 @@
 The first request for a file starts its fetch. Until that has finished, responses follow the spool
 of the fetching node, and then continue from the store. A complete response is hashed on the way,
 and its last chunk is withheld unless the checksum matches. A range that the spool does not reach in
-time is requested from the origin, and so is a small one that is not worth a fetch.
+time is requested from the origin, and so is a small one that is not worth a fetch. A resumed
+download ends only if all that earlier fetches have received is verified; see `corruption`.
 """
 
-import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -29,7 +29,7 @@ from gossipcache.gateway.context import FrontendContext
 from gossipcache.gateway.mirror.fetcher import MAX_SMALL_RANGE_BYTES, FetchResult, FileFetcher
 from gossipcache.gateway.mirror.files import FileVerifier, MirroredFile
 from gossipcache.gateway.mirror.metrics import ByteSource, MirrorMetrics, OriginKind
-from gossipcache.gateway.mirror.names import MirrorKey, find_entry
+from gossipcache.gateway.mirror.names import find_entry
 from gossipcache.gateway.objects import (
     MAX_RESPONSE_DELAY_S,
     SANDBOX_HEADER,
@@ -37,7 +37,7 @@ from gossipcache.gateway.objects import (
 )
 from gossipcache.httpd.connection import Headers
 from gossipcache.httpd.exchange import Exchange
-from gossipcache.httpd.ranges import send_content
+from gossipcache.httpd.ranges import send_content, send_range
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.system.concurrency import (
     Future,
@@ -55,8 +55,6 @@ LAST_TIMEOUT_S = 300.0
 HEADER_DELAY_S = 1.0
 """How long the headers wait for the first byte, so that a prompt refusal keeps its status."""
 CLAIMANT_POLL_INTERVAL_S = 0.02
-CORRUPTION_NOTICE_DURATION_S = 300.0
-"""How long downloads of a file cannot be resumed after the origin has sent it corrupt."""
 
 
 class FileSender:
@@ -66,7 +64,6 @@ class FileSender:
         self.context = context
         self.metrics = MirrorMetrics(context.node.metrics, kind)
         self.fetcher = FileFetcher(context, self.metrics, kind)
-        self._corrupt_until: dict[MirrorKey, float] = {}
 
     async def send(self, exchange: Exchange, file: MirroredFile, headers: Headers) -> None:
         """Respond to GET or HEAD with a file, or with the requested range.
@@ -74,25 +71,32 @@ class FileSender:
         Raises `IntegrityError` if the origin's content does not match its checksum, and the errors
         of `file.iter_range`.
         """
-        open_range = partial(self._open_range, file) if file.size else None
+        wanted = exchange.request.headers.get("range", "").strip()
+        open_range = partial(self._open_range, file, wanted) if file.size else None
         headers = [SANDBOX_HEADER, *headers]
         await send_content(
             exchange, file.size, file.etag, headers, open_range, modified_at=file.modified_at
         )
 
+    async def send_part(
+        self, exchange: Exchange, file: MirroredFile, headers: Headers, start: int, stop: int
+    ) -> None:
+        """Like `send`, for a range that the request names in another way, without conditions."""
+        open_range, headers = partial(self._open_range, file, ""), [SANDBOX_HEADER, *headers]
+        await send_range(exchange, file.size, file.etag, headers, open_range, (start, stop))
+
     @asynccontextmanager
     async def _open_range(
-        self, file: MirroredFile, start: int, stop: int
+        self, file: MirroredFile, range_header: str, start: int, stop: int
     ) -> AsyncIterator[AsyncIterator[Buffer]]:
-        if start and trio.current_time() < self._corrupt_until.get(file.key, -math.inf):
-            raise IntegrityError(
-                "cannot resume the download: the origin has just sent a corrupt copy of the file",
-                "delete the partial file, and download it from the start",
-            )
+        is_resumed = False
+        if _may_resume_download(file, range_header, start, stop):
+            await self.fetcher.corruption.check(file)
+            is_resumed = await self._is_resumed(file, range_header)
         send_channel, receive_channel = trio.open_memory_channel[Buffer](0)
 
         async def produce() -> None:
-            await _RangeCopier(self, file, start, stop, send_channel.send).run()
+            await _RangeCopier(self, file, start, stop, send_channel.send, is_resumed).run()
             send_channel.close()
 
         try:
@@ -106,11 +110,24 @@ class FileSender:
         except BaseExceptionGroup as group:
             raise unwrap_single_error(group) from None
 
-    def record_corruption(self, file: MirroredFile) -> None:
-        """Keep clients from completing the corrupt bytes that they may have received."""
-        now = trio.current_time()
-        self._corrupt_until = {key: end for key, end in self._corrupt_until.items() if end > now}
-        self._corrupt_until[file.key] = now + CORRUPTION_NOTICE_DURATION_S
+    async def _is_resumed(self, file: MirroredFile, range_header: str) -> bool:
+        """Return whether to treat a range that may resume a download as one that does."""
+        is_open_ended = range_header.endswith("-")
+        if is_open_ended:
+            return True
+        # A range that names its end is often a footer. It waits only after a broken fetch.
+        return bool(await self.fetcher.corruption.list_unverified(file))
+
+
+def _may_resume_download(file: MirroredFile, range_header: str, start: int, stop: int) -> bool:
+    """Return whether a range could complete a download whose beginning was not verified."""
+    if not file.is_verified_late:
+        return False
+    is_suffix_range = "=-" in range_header
+    if is_suffix_range:
+        return False  # `bytes=-N` asks for a footer.
+    # However a client resumes, it skips the first byte and needs the last.
+    return start > 0 and stop == file.size
 
 
 @dataclass
@@ -122,6 +139,8 @@ class _RangeCopier:
     start: int
     stop: int
     write: Callable[[Buffer], Awaitable[None]]
+    is_resumed: bool
+    """Whether the last chunk waits until the beginning that the client may hold is verified."""
 
     def __post_init__(self) -> None:
         self._fetcher = self.sender.fetcher
@@ -141,12 +160,9 @@ class _RangeCopier:
                 if self._offset > self.start:
                     raise
         if self._offset < self.stop:
-            try:
-                await self._copy_uncached()
-            except IntegrityError:
-                if self.file.is_spooled:
-                    self.sender.record_corruption(self.file)
-                raise
+            if self.start:  # Nothing would verify the range, and the origin may still be corrupt.
+                await self._fetcher.corruption.check(self.file)
+            await self._copy_uncached()
 
     async def _copy_uncached(self) -> None:
         file, size = self.file, self.stop - self.start
@@ -157,7 +173,7 @@ class _RangeCopier:
             timeout_s = LARGE_RANGE_TIMEOUT_S
         elif file.is_spooled:
             timeout_s = SMALL_RANGE_TIMEOUT_S
-            if not self._fetcher.count_small_range(file, size):
+            if not await self._is_worth_a_fetch(size):
                 with suppress(Busy, NodeUnreachable):  # Another node may be able to fetch it.
                     await self._copy_from_origin()
                     return
@@ -170,9 +186,17 @@ class _RangeCopier:
                 await self._copy_after_stall(fetch.done)
             if self._offset < self.stop:
                 await self._copy_from_store(*await fetch.wait())
-        except Conflict, NoSpace, NotFound, NotPermitted, TimedOut:
+        except NoSpace:
+            self.is_resumed = False  # No fetch of this node could ever verify the beginning.
+            await self._copy_from_origin()
+        except Conflict, NotFound, NotPermitted, TimedOut:
             # It cannot be cached, or the origin has refused the caller who started the fetch.
             await self._copy_from_origin()
+
+    async def _is_worth_a_fetch(self, size: int) -> bool:
+        if self._fetcher.count_small_range(self.file, size):
+            return True
+        return self.is_resumed and await self._fetcher.has_unverified_fetch(self.file)
 
     async def _copy_after_stall(self, done: trio.Event) -> None:
         try:
@@ -229,8 +253,14 @@ class _RangeCopier:
         self._offset += len(chunk)
         self._is_miss |= source == "origin"
         if self._verifier is not None:
-            await self._verifier.update(chunk)
+            try:
+                await self._verifier.update(chunk)
+            except IntegrityError:
+                await self._fetcher.corruption.record(self.file)
+                raise
         if self._offset == self.stop:
+            if self.is_resumed:
+                await self._check_beginning()
             if self._verifier is not None and self._fetch is not None:
                 # A client expects that what it has downloaded is cached.
                 with trio.move_on_after(MAX_RESPONSE_DELAY_S):
@@ -239,3 +269,12 @@ class _RangeCopier:
             downloads.inc()
         self.sender.metrics.sent_bytes[source].inc(len(chunk))
         await self.write(chunk)
+
+    async def _check_beginning(self) -> None:
+        """Raise an error unless the bytes that a resuming client may hold have been verified."""
+        if self._fetch is not None:
+            # They may be from this fetch or an earlier one. Only its end verifies either.
+            await self._fetch.done.wait()
+        elif not self._is_miss:
+            return  # The fetch that made the cached copy has verified them.
+        await self._fetcher.corruption.check_verified(self.file)

@@ -9,6 +9,8 @@ from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass
 
+import trio
+
 from gossipcache.errors import Busy, NoSpace, NotPermitted, QuorumLost, TimedOut
 from gossipcache.gateway.auth import current_token
 from gossipcache.gateway.listing import PathLister
@@ -50,6 +52,10 @@ class BucketHandlers:
     bodies: BodyReader
     mirrored: Collection[str]
     """The names of the mirrored buckets."""
+
+    def __post_init__(self) -> None:
+        self._retaining: dict[str, trio.Event] = {}
+        """The buckets whose marker a deletion is creating. The event is set when it has tried."""
 
     async def create_bucket(self, request: S3Request) -> None:
         if _NOT_A_HOST_NAME_PATTERN.search(request.bucket):
@@ -201,6 +207,19 @@ class BucketHandlers:
         """
         if await self._has_marker(bucket):
             return
+        if bucket in self._retaining:
+            # Concurrent deletions would each list the bucket, and write one name in turn.
+            await self._retaining[bucket].wait()
+            if not await self._has_marker(bucket):
+                await self._mark_unless_empty(bucket)
+            return
+        self._retaining[bucket] = trio.Event()
+        try:
+            await self._mark_unless_empty(bucket)
+        finally:
+            self._retaining.pop(bucket).set()
+
+    async def _mark_unless_empty(self, bucket: str) -> None:
         if await self.lister.has_entries(f"{bucket}/"):
             # A node whose store is full must still be able to delete objects. So must one
             # that may write only a part of the bucket.

@@ -1,5 +1,6 @@
 """A read-only, read-through cache for a bucket on another S3 server."""
 
+import math
 import re
 from base64 import b64decode
 from collections.abc import Mapping
@@ -34,7 +35,9 @@ from gossipcache.gateway.s3.documents import parse_records
 from gossipcache.gateway.s3.metadata import select_stored_headers
 from gossipcache.gateway.s3.operations import S3Error, make_not_implemented_error
 from gossipcache.gateway.s3.reads import (
+    InvalidPartNumber,
     build_object_headers,
+    parse_requested_part,
     respond_if_not_modified,
     select_content,
 )
@@ -49,6 +52,7 @@ _LISTING_PARAMS = frozenset((
     "continuation-token", "delimiter", "encoding-type", "fetch-owner", "list-type", "marker",
     "max-keys", "prefix", "start-after",
 ))  # fmt: skip
+_CONTENT_RANGE_PATTERN = re.compile(r"bytes ([0-9]{1,19})-([0-9]{1,19})/[0-9]+")
 _CHECKSUM_PREFERENCE = tuple(
     f"x-amz-checksum-{name}"
     for name in ("sha256", "sha512", "sha1", "md5", "crc64nvme", "crc32c", "crc32")
@@ -70,6 +74,13 @@ class _ObjectVersion(msgspec.Struct):
     metadata: dict[str, str]
     checksum: tuple[str, bytes] | None
     """The header that names the algorithm, and the digest."""
+
+
+class _PartLocation(msgspec.Struct):
+    start: int
+    stop: int
+    count: int | None
+    """The number of the object's parts, or None if it was stored in one request."""
 
 
 class BucketMirror(OriginClient):
@@ -124,6 +135,8 @@ class BucketMirror(OriginClient):
                 return _OriginDenied(403, reason.code or "AccessDenied", message, hint)
             case 404:
                 return _OriginNotFound(404, reason.code or "NoSuchKey", message, "check the name")
+            case 416:  # Ranges are checked against the size before they reach the origin.
+                return S3Error(416, "InvalidPartNumber", message, "use a lower number")
             case 412:  # Clients retry after this status.
                 return S3Error(
                     503, "ServiceUnavailable", "the object has just changed", "try again"
@@ -133,8 +146,6 @@ class BucketMirror(OriginClient):
 
     async def _get_object(self, request: S3Request) -> None:
         check_name(request.path)
-        if "partNumber" in request.query:
-            raise make_not_implemented_error("'partNumber' on a mirrored bucket")
         # The origin might resolve these, and so leave the bucket or the token's prefix.
         if not {".", ".."}.isdisjoint(re.split(r"[/\\]", request.key)):
             raise make_not_implemented_error("a key with '.' or '..' on a mirrored bucket")
@@ -172,7 +183,14 @@ class BucketMirror(OriginClient):
         )
         if await respond_if_not_modified(request, info):
             return
-        select_content(request, info)  # Rejects an unsatisfiable range as S3 does.
+        headers, part = build_object_headers(request.query, info), None
+        number = parse_requested_part(request)
+        if number is None:
+            select_content(request, info)  # Rejects an unsatisfiable range as S3 does.
+        else:
+            part = await self._locate_part(path, version, number)
+            if part.count is not None:
+                headers = [*headers, ("x-amz-mp-parts-count", str(part.count))]
         checksum = None
         if version.checksum is not None:
             name, digest = version.checksum
@@ -187,11 +205,44 @@ class BucketMirror(OriginClient):
             info.modified_at,
         )
         try:
-            await self._files.send(
-                request.exchange, file, build_object_headers(request.query, info)
-            )
+            if part is None or not version.size:
+                await self._files.send(request.exchange, file, headers)
+            else:
+                await self._files.send_part(request.exchange, file, headers, part.start, part.stop)
         except IntegrityError as error:  # Its usual status would blame the request.
             raise S3Error(502, "InternalError", error.message, error.hint) from error
+
+    async def _locate_part(self, path: str, version: _ObjectVersion, number: int) -> _PartLocation:
+        """Return where a part lies in an object, or raise `S3Error` if it has no such part."""
+        part = _PartLocation(0, version.size, None)
+        if "-" in version.etag and version.size:  # The ETag of a multipart upload ends in -PARTS.
+            key = ("s3-part", self.bucket, self.address, path, version.etag, str(number))
+            fetch = partial(self._fetch_part_location, path, version, number)
+            data = await self._responses.revalidate(key, fetch, max_age_s=math.inf)
+            part = decode_json(data, _PartLocation)
+        if number > (part.count or 1):
+            raise InvalidPartNumber(number, part.count or 1)
+        return part
+
+    async def _fetch_part_location(self, path: str, version: _ObjectVersion, number: int) -> bytes:
+        url, condition = f"{path}?partNumber={number}", {"if-match": version.etag}
+        headers = await self.fetch_headers(url, self._auth, condition)
+        if "content-range" not in headers:  # Some servers send it only with the content.
+            async with self.open("GET", url, self._auth, condition) as response:
+                headers = response.headers
+        if headers.get("etag", version.etag) != version.etag:
+            raise self.make_invalid_response_error("it ignored the If-Match header")
+        if "content-range" not in headers and headers.get("content-length") == str(version.size):
+            # The origin does not keep parts, so for its clients the object has one.
+            return msgspec.json.encode(_PartLocation(0, version.size, None))
+        found = _CONTENT_RANGE_PATTERN.fullmatch(headers.get("content-range", ""))
+        if found is None or not int(found[1]) <= int(found[2]) < version.size:
+            raise self.make_invalid_response_error(f"no range for part {number} of {path}")
+        count = parse_uint(headers.get("x-amz-mp-parts-count"))
+        start, stop = int(found[1]), int(found[2]) + 1
+        if count is None and stop - start < version.size:  # Clients would stop after this part.
+            raise self.make_invalid_response_error(f"no number of parts for {path}")
+        return msgspec.json.encode(_PartLocation(start, stop, count))
 
     async def _head(self, path: str, *, explain_404: bool) -> bytes:
         wanted = {"x-amz-checksum-mode": "ENABLED"}

@@ -33,6 +33,11 @@ _ANY_VALUE = ".*"
 class S3Error(ApiError):
     """An error with an S3 error code."""
 
+    @property
+    def fields(self) -> Mapping[str, object]:
+        """The elements that the error's document has besides its code and its message."""
+        return {}
+
 
 @dataclass(frozen=True)
 class Operation:
@@ -56,14 +61,17 @@ _COMMON_HEADERS = {
     **_allow_any_value("x-amz-algorithm", "x-amz-credential", "x-amz-date", "x-amz-expires"),
     **_allow_any_value("x-amz-security-token", "x-amz-signature", "x-amz-signedheaders"),
     **_allow_any_value("x-amz-api-version", "x-amz-request-payer", "x-amz-te", "x-amz-user-agent"),
+    # SDKs add these to requests of every kind. Without a body, they describe the empty one.
+    **_allow_any_value(*CHECKSUM_HEADERS, "x-amz-sdk-checksum-algorithm"),
+    "x-amz-checksum-algorithm": f"(?i){'|'.join(CHECKSUM_ALGORITHMS)}",
+    "x-amz-checksum-mode": "(?i)ENABLED",
+    "x-amz-checksum-type": "COMPOSITE|FULL_OBJECT",
     "x-amz-content-sha256": (
         "[0-9a-f]{64}|UNSIGNED-PAYLOAD|STREAMING-UNSIGNED-PAYLOAD-TRAILER"
         "|STREAMING-AWS4-HMAC-SHA256-PAYLOAD(-TRAILER)?"
     ),
 }
-_ALLOWED_CHECKSUM_HEADERS = _allow_any_value(*CHECKSUM_HEADERS, "x-amz-sdk-checksum-algorithm")
 _BODY_HEADERS = {
-    **_ALLOWED_CHECKSUM_HEADERS,
     "x-amz-decoded-content-length": "[0-9]{1,20}",
     "x-amz-trailer": "|".join(CHECKSUM_HEADERS),
 }
@@ -73,10 +81,9 @@ _ACL_HEADERS = {"x-amz-acl": "|private|bucket-owner-read|bucket-owner-full-contr
 _NEW_OBJECT_HEADERS = {
     **_ACL_HEADERS,
     **_allow_any_value("x-amz-meta-*", "x-amz-storage-class"),
-    "x-amz-checksum-algorithm": f"(?i){'|'.join(CHECKSUM_ALGORITHMS)}",
     "x-amz-tagging": "",
 }
-_CHECKSUM_TYPE_HEADERS = {"x-amz-checksum-type": "COMPOSITE|FULL_OBJECT"}
+"""Some clients repeat these in each request of a multipart upload. As in S3, the first counts."""
 _WRITE_CONDITIONS = _allow_any_value("if-match", "if-none-match", "if-unmodified-since")
 _READ_CONDITIONS = _WRITE_CONDITIONS | _allow_any_value("if-modified-since")
 _COPY_SOURCE_HEADERS = {
@@ -90,7 +97,7 @@ _READ_QUERY = {
     **_VERSION_QUERY,
     **_allow_any_value("partNumber", *(f"response-{name}" for name in STORED_HEADERS)),
 }
-_READ_HEADERS = {**_READ_CONDITIONS, "if-range": _ANY_VALUE, "x-amz-checksum-mode": "(?i)ENABLED"}
+_READ_HEADERS = {**_READ_CONDITIONS, "if-range": _ANY_VALUE}
 _OBJECT_ATTRIBUTES = "((ETag|Checksum|ObjectParts|StorageClass|ObjectSize)(, *|$))*"
 
 OPERATIONS = (
@@ -165,9 +172,19 @@ OPERATIONS = (
         "PUT",
         "object",
         ("uploadId", "partNumber", "x-amz-copy-source"),
-        headers=_COPY_SOURCE_HEADERS | _allow_any_value("x-amz-copy-source-range"),
+        headers={
+            **_COPY_SOURCE_HEADERS,
+            **_NEW_OBJECT_HEADERS,
+            "x-amz-copy-source-range": _ANY_VALUE,
+        },
     ),
-    Operation("UploadPart", "PUT", "object", ("uploadId", "partNumber"), headers=_BODY_HEADERS),
+    Operation(
+        "UploadPart",
+        "PUT",
+        "object",
+        ("uploadId", "partNumber"),
+        headers=_BODY_HEADERS | _NEW_OBJECT_HEADERS,
+    ),
     Operation(
         "CopyObject",
         "PUT",
@@ -188,27 +205,13 @@ OPERATIONS = (
         "object",
         headers=_BODY_HEADERS | _NEW_OBJECT_HEADERS | _WRITE_CONDITIONS,
     ),
-    Operation(
-        "CreateMultipartUpload",
-        "POST",
-        "object",
-        ("uploads",),
-        headers={
-            **_NEW_OBJECT_HEADERS,
-            **_CHECKSUM_TYPE_HEADERS,
-            "x-amz-sdk-checksum-algorithm": _ANY_VALUE,
-        },
-    ),
+    Operation("CreateMultipartUpload", "POST", "object", ("uploads",), headers=_NEW_OBJECT_HEADERS),
     Operation(
         "CompleteMultipartUpload",
         "POST",
         "object",
         ("uploadId",),
-        headers={
-            **_WRITE_CONDITIONS,
-            **_CHECKSUM_TYPE_HEADERS,
-            **_allow_any_value(*CHECKSUM_HEADERS, "x-amz-mp-object-size"),
-        },
+        headers={**_NEW_OBJECT_HEADERS, **_WRITE_CONDITIONS, "x-amz-mp-object-size": _ANY_VALUE},
     ),
     Operation("AbortMultipartUpload", "DELETE", "object", ("uploadId",)),
     Operation("DeleteObject", "DELETE", "object", query=_VERSION_QUERY, headers=_WRITE_CONDITIONS),

@@ -29,6 +29,32 @@ _NOT_MODIFIED_HEADERS = ("cache-control", "expires", "last-modified")
 """The headers that a 304 response repeats, besides the ETag (RFC 9110, section 15.4.5)."""
 
 
+class InvalidRange(S3Error):
+    """A range that selects no byte. The AWS CRT recognizes an empty object by this error's size."""
+
+    def __init__(self, requested: str, size: int) -> None:
+        message = f"invalid range: it selects none of the object's {size} bytes"
+        super().__init__(416, "InvalidRange", message, "request a range within the object")
+        self._requested, self._size = requested, size
+
+    @property
+    def fields(self) -> Mapping[str, object]:
+        return {"RangeRequested": self._requested, "ActualObjectSize": self._size}
+
+
+class InvalidPartNumber(S3Error):
+    """A read of a part beyond the last one."""
+
+    def __init__(self, number: int, count: int) -> None:
+        hint = f"use a number from 1 to {count}"
+        super().__init__(416, "InvalidPartNumber", f"invalid part number: {number}", hint)
+        self._number, self._count = number, count
+
+    @property
+    def fields(self) -> Mapping[str, object]:
+        return {"PartNumberRequested": self._number, "ActualPartCount": self._count}
+
+
 @dataclass
 class ReadHandlers:
     """The handlers of the operations that read an object."""
@@ -116,10 +142,9 @@ def select_content(request: S3Request, info: PathInfo) -> tuple[tuple[int, int] 
     """Return the range to send, or None for the entire object, and the headers that describe it."""
     headers: list[tuple[str, str]] = []
     object_checksum = find_object_checksum(info)
-    if "partNumber" in request.query:
-        if "range" in request.headers:
-            raise UsageError("cannot read both a range and a part", "omit Range or partNumber")
-        part = _find_part(info, parse_part_number(request.query["partNumber"]))
+    number = parse_requested_part(request)
+    if number is not None:
+        part = _find_part(info, number)
         byte_range = (part.start, part.stop) if info.size else None
         checksum = part.checksum
         count = count_parts(info)
@@ -131,11 +156,19 @@ def select_content(request: S3Request, info: PathInfo) -> tuple[tuple[int, int] 
         checksum = object_checksum if byte_range is None else None
     if byte_range is not None and byte_range[0] == byte_range[1]:
         request.exchange.response_headers["content-range"] = f"bytes */{info.size}"
-        message = f"invalid range: it selects none of the object's {info.size} bytes"
-        raise S3Error(416, "InvalidRange", message, "request a range within the object")
+        raise InvalidRange(request.headers.get("range", ""), info.size)
     if checksum and object_checksum and "x-amz-checksum-mode" in request.headers:
         headers += [checksum.header, ("x-amz-checksum-type", object_checksum.type)]
     return byte_range, headers
+
+
+def parse_requested_part(request: S3Request) -> int | None:
+    """Return the number of the part that a read asks for, if any."""
+    if "partNumber" not in request.query:
+        return None
+    if "range" in request.headers:
+        raise UsageError("cannot read both a range and a part", "omit Range or partNumber")
+    return parse_part_number(request.query["partNumber"])
 
 
 def _find_part(info: PathInfo, number: int) -> ObjectPart:
@@ -148,8 +181,7 @@ def _find_part(info: PathInfo, number: int) -> ObjectPart:
     if parts is None:
         raise make_not_implemented_error("'partNumber' on an object with so many part sizes")
     if number > len(parts):
-        hint = f"use a number from 1 to {len(parts)}"
-        raise S3Error(400, "InvalidPart", f"invalid part number: {number}", hint)
+        raise InvalidPartNumber(number, len(parts))
     return parts[number - 1]
 
 

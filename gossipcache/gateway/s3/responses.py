@@ -74,10 +74,10 @@ def build_error_document(exchange: Exchange, error: GossipcacheError) -> tuple[i
 
 def format_error(error: GossipcacheError) -> tuple[int, str]:
     """Return the HTTP status and the XML elements that describe an error."""
-    status, name = status_for_error(error), "InternalError"
+    status, name, details = status_for_error(error), "InternalError", ""
     match error:
         case S3Error():
-            status, name = error.status, error.api_code
+            status, name, details = error.status, error.api_code, format_fields(**error.fields)
         case NotPermitted():
             status, name = 403, "AccessDenied"
         case PreconditionFailed():
@@ -92,4 +92,4 @@ def format_error(error: GossipcacheError) -> tuple[int, str]:
             name = "InvalidRequest"
         case _ if status in (429, 503):
             name = "ServiceUnavailable"
-    return status, format_fields(Code=name, Message=error)
+    return status, format_fields(Code=name, Message=error) + details

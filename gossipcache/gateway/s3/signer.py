@@ -2,6 +2,7 @@
 
 import math
 import re
+from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -20,6 +21,15 @@ from gossipcache.gateway.mirror.auth import REFUSAL_STATUSES, OriginAuth
 from gossipcache.gateway.s3.documents import parse_records
 from gossipcache.gateway.s3.operations import S3Error
 
+SEARCH_WINDOW_S = 60.0
+MAX_SEARCHES_PER_WINDOW = 3
+"""While S3 says that issued credentials are invalid. After other refusals, the limit is one."""
+_INVALID_CREDENTIALS_CODES = frozenset((
+    "ExpiredToken", "InvalidAccessKeyId", "InvalidSecurity", "InvalidToken",
+    "SignatureDoesNotMatch", "TokenRefreshRequired",
+))  # fmt: skip
+_STORED_CREDENTIALS_METHODS = frozenset(("config-file", "env", "shared-credentials-file"))
+"""botocore's names for the sources that cost nothing to read. The others issue credentials."""
 _REGION_SOURCES = ("region", ["AWS_REGION", "AWS_DEFAULT_REGION"], "us-east-1", None)
 """The key in ~/.aws/config, the variables and the default. botocore alone ignores AWS_REGION."""
 _REGION_PATTERN = re.compile(r"(?<=\.)[a-z]{2}(-[a-z]+)+-[0-9]+(?=\.amazonaws\.com)")
@@ -50,7 +60,8 @@ class BucketSigner(OriginAuth):
         self._profile: _Profile | None = None
         self._named_region = ""
         self._search_lock = trio.Lock()
-        self._search_started_at = -math.inf
+        self._search_times = deque[float](maxlen=MAX_SEARCHES_PER_WINDOW)
+        """When the latest successful searches have started, oldest first."""
         self._sign_limiter = trio.CapacityLimiter(1)
 
     @property
@@ -74,23 +85,40 @@ class BucketSigner(OriginAuth):
         return await self._call_botocore(sign, self._sign_limiter)
 
     async def renew(self, response: httpx2.Response, body: bytes) -> None:
-        region = response.headers.get("x-amz-bucket-region") or parse_error(body).get("Region", "")
+        error = parse_error(body)
+        region = response.headers.get("x-amz-bucket-region") or error.get("Region", "")
         if region != self._named_region and re.fullmatch("[A-Za-z0-9_-]{1,63}", region):
             self._named_region = region
             self.generation += 1
-        elif response.status_code in REFUSAL_STATUSES:
-            await self._search(since=trio.current_time())
+        # The refusal of a HEAD gives no reason, and is repeated as a GET.
+        elif response.status_code in REFUSAL_STATUSES and response.request.method != "HEAD":
+            await self._search(since=self._choose_oldest_search(error.get("Code", "")))
+
+    def _choose_oldest_search(self, code: str) -> float:
+        """Return when a search must have started for us to keep its result after a refusal.
+
+        Most refusals are not the fault of the credentials: S3 denies access to a missing key if
+        the caller may not list the bucket. A service that issues credentials has a rate limit, and
+        its new keys would make us repeat each such request.
+        """
+        now, times = trio.current_time(), self._search_times
+        credentials = self._profile and self._profile.credentials
+        if credentials is None or credentials.method in _STORED_CREDENTIALS_METHODS:
+            return now
+        may_search = len(times) < MAX_SEARCHES_PER_WINDOW or times[0] < now - SEARCH_WINDOW_S
+        return now if may_search and code in _INVALID_CREDENTIALS_CODES else now - SEARCH_WINDOW_S
 
     async def _search(self, *, since: float) -> _Profile:
         """Return the result of a search that has started at `since` or later."""
         async with self._search_lock:
             known, started_at = self._profile, trio.current_time()
-            if known is not None and self._search_started_at >= since:
+            if known is not None and self._search_times[-1] >= since:
                 return known
             found = await self._call_botocore(self._load_profile)
-            if known is None or known.initial_keys != found.initial_keys:
+            if known is not None and known.initial_keys != found.initial_keys:
                 self.generation += 1
-            self._profile, self._search_started_at = found, started_at
+            self._profile = found
+            self._search_times.append(started_at)
             return found
 
     def _load_profile(self) -> _Profile:

@@ -108,7 +108,8 @@ class StatusPoller:
             member.node_id: self._polls.get(member.node_id) or _PollState() for member in members
         }
         if schedulers_only:
-            members = tuple(member for member in members if member.is_scheduler)
+            me = self.membership.me.node_id  # `status` always shows this machine's cache.
+            members = tuple(item for item in members if item.is_scheduler or item.node_id == me)
         polls = [(member, self._polls[member.node_id]) for member in members]
         self._start_polls([member for member in members if member.is_live])
         wait_s = self.transport.round_trips.extend(RESPONSE_WAIT_S, *self._polls)
@@ -193,4 +194,5 @@ def _describe_usage(status: StatusResponse, age_s: float) -> MemberUsage:
         conflict_count=status.conflict_count,
         mirror=asdict(status.mirror),
         patches=asdict(status.patches),
+        evictable_bytes=status.evictable_bytes,
     )

@@ -2,7 +2,7 @@
 
 import math
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, cast, get_args
@@ -52,6 +52,12 @@ from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.link_meter import LinkMeter
 from gossipcache.transfer.store.quota import SpaceQuota
 
+ROOM_WAIT_S = 0.5
+"""A slower measurement serves the next request, because an overview waits only for a second."""
+SHARD_REVIEW_WAIT_S = 0.3
+"""Likewise for the shards that lack copies."""
+METRICS_WAIT_S = 2.0
+
 
 @dataclass
 class StatusReporter:
@@ -72,7 +78,10 @@ class StatusReporter:
     limits: TransferLimits
     list_recent_conflicts: Callable[[], list[TaskName]]
     replay_failures: Mapping[TaskId, str]
-    report_missing_copies: Callable[[], MissingCopies]
+    report_missing_copies: Callable[[float], Awaitable[MissingCopies]]
+    """See `LossReporter`."""
+    measure_evictable_bytes: Callable[[float], Awaitable[int]]
+    """See `RoomMeter`."""
     _started_at: float = field(default_factory=trio.current_time)
     _was_ready: bool = False
 
@@ -136,7 +145,8 @@ class StatusReporter:
             hint = "export or delete them; 'gossipcache ls' lists them"
             problems.append(ErrorReport(Conflict.code, message, hint))
         if self.replay_failures:
-            listed = format_truncated_list(list(self.replay_failures.values()))
+            # All shards of a spread directory have the same description.
+            listed = format_truncated_list(list(dict.fromkeys(self.replay_failures.values())))
             message = f"cannot publish changes that only this machine has: {listed}"
             hint = (
                 "save each with 'gossipcache export --local NAME' and import it again, or drop it"
@@ -249,7 +259,8 @@ class StatusReporter:
             }
         )
         metrics.entries.set(self.catalog.task_count)
-        metrics.entries_without_copy.set(self.report_missing_copies().without_copy.count)
+        missing = await self.report_missing_copies(trio.current_time() + METRICS_WAIT_S)
+        metrics.entries_without_copy.set(missing.without_copy.count)
         metrics.store_used_bytes.set(self.catalog.used_bytes)
         metrics.store_quota_bytes.set(self.quota.limit_bytes)
         members = Counter(member.state for member in self.membership.members())
@@ -295,16 +306,20 @@ class StatusReporter:
             self._was_ready = True
         return self._was_ready
 
-    async def handle_status_request(self, _peer: Peer, _message: StatusRequest) -> StatusResponse:
+    async def handle_status_request(self, _peer: Peer, request: StatusRequest) -> StatusResponse:
         """Respond with this node's status."""
         await self.refresh_used_bytes()
+        disk_free_bytes = await self._measure_free_disk_bytes()
+        deadline = math.inf if request.needs_room else trio.current_time() + ROOM_WAIT_S
+        evictable_bytes = await self.measure_evictable_bytes(deadline)
+        missing = await self.report_missing_copies(trio.current_time() + SHARD_REVIEW_WAIT_S)
         record_server, conflicts = self.record_server, self.list_recent_conflicts()
         metrics = self.metrics
         return StatusResponse(
             version=__version__,
             store_bytes=self.catalog.used_bytes,
             quota_bytes=self.quota.limit_bytes,
-            disk_free_bytes=await self._measure_free_disk_bytes(),
+            disk_free_bytes=disk_free_bytes,
             send_rates=metrics.sent.list_rates(),
             receive_rates=metrics.received.list_rates(),
             conflicts=tuple(conflicts[-MAX_LISTED_CONFLICTS:]),
@@ -322,8 +337,8 @@ class StatusReporter:
                 received_bytes=metrics.value("patch_received_bytes"),
                 rebuilt_bytes=metrics.value("patch_rebuilt_bytes"),
             ),
-            evictable_bytes=self.catalog.estimate_evictable_bytes(),
-            missing_copies=self._add_awaited_machines(self.report_missing_copies()),
+            evictable_bytes=evictable_bytes,
+            missing_copies=self._add_awaited_machines(missing),
         )
 
     def _add_awaited_machines(self, report: MissingCopies) -> MissingCopies:

@@ -58,7 +58,8 @@ class ClusterNames:
             raise QuorumLost(f"cannot list {request.prefix!r}: {OFFLINE_CAUSE}")
         if request.strict:
             _check_complete(page, request.prefix)
-        return replace(page, entries=_select_listed(page, request.tag))
+        entries = _select_listed(page, request.tag)
+        return replace(page, entries=await self.inspector.census.recount_entries(entries))
 
     async def list_page(self, prefix: str, after: Cursor) -> tuple[Sequence[ClusterEntry], Cursor]:
         page = await self.inspector.list_cluster_tasks(prefix, after)

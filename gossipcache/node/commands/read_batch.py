@@ -28,6 +28,7 @@ from collections.abc import (
 from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import batched
 from typing import NamedTuple, override
 
 import trio
@@ -46,12 +47,11 @@ from gossipcache.model.ids import TaskId, list_parent_names
 from gossipcache.model.modes import get_mask, split_mask
 from gossipcache.model.results import FetchResult
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
-from gossipcache.node.commands.blob_sources import BlobSource
 from gossipcache.node.commands.export import Exporter
 from gossipcache.node.commands.read import ReaderFactory, TaskReader
 from gossipcache.node.commands.stat import Inspector
+from gossipcache.node.fetch.blob_sources import BlobSource
 from gossipcache.node.fetch.inline_parts import MAX_WINDOW_PARTS
-from gossipcache.node.fetch.member_fetch import is_small_member
 from gossipcache.node.fetch.prefetch import list_fetched
 from gossipcache.node.names.indexes import select_blob
 from gossipcache.node.names.resolver import (
@@ -62,6 +62,7 @@ from gossipcache.node.names.resolver import (
     list_candidates,
 )
 from gossipcache.node.progress import ProgressTracker
+from gossipcache.node.spread.reader import SpreadReader
 from gossipcache.protocol.listing import FileEntry
 from gossipcache.protocol.manifest import SignedManifest
 from gossipcache.protocol.tar import TaskByteRange
@@ -130,8 +131,21 @@ class BatchReader:
         """
         batch_type = partial(_ExportBatch, with_output=with_output) if for_export else _Batch
         batch = batch_type(self, queries, ranges, deliver, fails_fast, timeout_s or math.inf)
-        for start in range(0, len(queries), SLICE_NAMES):
-            await batch.read_slice(range(start, min(start + SLICE_NAMES, len(queries))))
+        for positions in batched(range(len(queries)), SLICE_NAMES, strict=False):
+            await batch.read_slice(positions)
+
+    async def read_version(
+        self,
+        directory: SignedManifest,
+        queries: Sequence[TaskQuery],
+        deliver: Deliver,
+        *,
+        timeout_s: float | None = None,
+    ) -> None:
+        """Like `read_many` with `fails_fast`, for whole files in one version of a directory."""
+        batch = _Batch(self, queries, {}, deliver, fails_fast=True, timeout_s=timeout_s or math.inf)
+        for positions in batched(range(len(queries)), SLICE_NAMES, strict=False):
+            await batch.read_slice_of(directory, positions)
 
 
 @dataclass
@@ -160,7 +174,12 @@ class _Batch:
     def _remaining_s(self) -> float:
         return max(0.0, self.timeout_s - self._spent_s)
 
-    async def read_slice(self, positions: range) -> None:
+    async def read_slice_of(self, directory: SignedManifest, positions: Sequence[int]) -> None:
+        self._pending = dict.fromkeys(positions)
+        self._versions[directory.task_id] = directory
+        await self._read_directory(directory.task_id, list(positions))
+
+    async def read_slice(self, positions: Sequence[int]) -> None:
         self._pending = dict.fromkeys(positions)
         if self._remaining_s:
             names = await self._read_entries()
@@ -386,8 +405,7 @@ class _Batch:
                 await self._stream_members(reader, {item: group.pop(item) for item in arrived})
 
     async def _read_past_store(self, reader: TaskReader, files: _Members) -> None:
-        manifest = reader.signed.manifest
-        small = {key: file for key, file in files.items() if is_small_member(file, manifest)}
+        small = {key: file for key, file in files.items() if reader.blob.is_small(file)}
         await self._send_members(small, reader.blob.fetch_members)
         await self._stream_members(reader, files)
 
@@ -404,10 +422,16 @@ class _Batch:
         await self._send_in_groups({key: file.size for key, file in files.items()}, read_group)
 
     async def _stream_members(self, reader: TaskReader, files: _Members) -> None:
+        inspector = self.services.inspector
         for position, file in files.items():
             if position in self._pending:
+                # Without a delay, because a lost shard has many files.
+                guard = inspector.spread.guard_file(
+                    reader, file, is_needed=self.fails_fast, delay_s=0
+                )
                 try:
-                    await self._stream(position, reader.iter_file(file), file.size)
+                    async with guard:
+                        await self._stream(position, reader.iter_file(file), file.size)
                 except _READ_ERRORS as error:
                     await self._fail([position], error)
                     if isinstance(error, IntegrityError) and reader.blob.source.has_download:
@@ -539,7 +563,7 @@ def _make_refusal(query: TaskQuery) -> UsageError:
     )
 
 
-async def _wait_for_members(source: BlobSource, files: _Members) -> list[int]:
+async def _wait_for_members(source: BlobSource | SpreadReader, files: _Members) -> list[int]:
     """Return the first of `files` to read, or if it stalls, the others that have arrived."""
     first, file = next(iter(files.items()))
     try:

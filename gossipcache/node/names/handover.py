@@ -42,12 +42,14 @@ class Handover:
         if "peer" in self.membership.me.roles:
             nodes.insert(0, self.members.node_id)
         trusted = list(self.membership.iter_trusted_machines(nodes))
-        machines = await map_concurrent(trusted, self._poll_machine, limit=MAX_CONCURRENT_POLLS)
+        machines = await map_concurrent(trusted, self.poll_machine, limit=MAX_CONCURRENT_POLLS)
         return tuple(filter(None, machines))
 
-    async def _poll_machine(self, node: NodeId) -> StorageMachine | None:
+    async def poll_machine(self, node: NodeId) -> StorageMachine | None:
+        """Return a node with its room, or None if it does not say."""
         try:
-            status = await self.members.request_while_alive(node, StatusRequest(), StatusResponse)
+            request = StatusRequest(needs_room=True)
+            status = await self.members.request_while_alive(node, request, StatusResponse)
         except GossipcacheError:
             return None
         if status.disk_free_bytes is None:
@@ -58,6 +60,7 @@ class Handover:
             name=self.members.get_name(node),
             zone=self.membership.zone_of(node),
             room_bytes=max(0, free_bytes + status.evictable_bytes),
+            quota_bytes=status.quota_bytes,
             is_local=node == self.members.node_id,
         )
 

@@ -42,11 +42,13 @@ def check_outside_directories(
         parent = require_reachable(reads[task_id]).get_live_manifest(now_s)
         if parent is not None and parent.manifest.kind == "tree":
             directory = parent.manifest.cid
+            options = "`spread=True` and `replace=True`, which stores only what is new"
+            advice = f" with {options}" if parent.manifest.is_spread else ""
             raise Conflict(
                 f"cannot create {format_task_name(cid, tag)}: it is inside the imported directory"
                 f" {directory!r}",
                 f"choose a name that does not start with {directory + '/'!r}, or import a new"
-                " version of the whole directory",
+                f" version of the whole directory{advice}",
             )
 
 
@@ -66,7 +68,8 @@ async def check_no_names_inside(records: RecordClient, cid: str, tag: str) -> No
                     f"cannot publish the directory {format_task_name(cid, tag)}: the name"
                     f" {name.cid!r} is inside it",
                     "choose another name, or first move or delete the names that"
-                    f" {format_command('ls', prefix)} lists",
+                    f" {format_command('ls', prefix)} lists, as with"
+                    f" {format_command('mv', prefix, f'{cid}-old/', tag=tag)}",
                 )
         if page.until is None:
             return

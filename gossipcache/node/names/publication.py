@@ -13,6 +13,7 @@ from gossipcache.dht.records.reads import (
 from gossipcache.errors import (
     EntryNotFound,
     GossipcacheError,
+    Interrupted,
 )
 from gossipcache.model.ids import (
     BlobId,
@@ -84,6 +85,8 @@ class Publication:
     source_holders: Final[Sequence[NodeId] | None] = None
     """The nodes that have existing `content`, if the caller has looked them up."""
 
+    is_abandoned: bool = field(default=False, init=False)
+    """Set by a caller that was cancelled while its batch goes on."""
     error: GossipcacheError | None = field(default=None, init=False)
     outcome: WriteOutcome = field(init=False, repr=False)
     """Valid only if there is no `error`."""
@@ -98,6 +101,14 @@ class Publication:
         if self.manifest.is_content_addressed or is_internal(self.manifest.cid):
             return False
         return isinstance(self.condition, Unconditional)
+
+    def check_not_abandoned(self) -> None:
+        """Raise `Interrupted` if the caller has gone.
+
+        It may have written the name again since, so this write must not get a later generation.
+        """
+        if self.is_abandoned:
+            raise Interrupted(f"cannot import {self.manifest.display_name}: it was cancelled")
 
     def keep_closed(self, manifest: Manifest, live: SignedManifest | None) -> Manifest:
         """Return `manifest` with the mask of the file that it replaces, unless it may open that."""

@@ -29,17 +29,24 @@ class PinTable:
         self._members_by_index.pop(task_id, None)
 
     def set_members(self, index: TaskId, members: Iterable[TaskId]) -> None:
-        """Record the members of an index, unless it was unpinned while they were being listed."""
-        if index in self._task_ids:
-            self._members_by_index[index] = frozenset(members)
+        """Record the members of an index, or the shards of a directory, if it is still pinned."""
+        kept = frozenset(members)
+        if kept and index in self._task_ids:
+            self._members_by_index[index] = kept
+        else:
+            self._members_by_index.pop(index, None)
+
+    def get_members(self, index: TaskId) -> frozenset[TaskId]:
+        return self._members_by_index.get(index, frozenset())
 
     def list_task_ids(self) -> list[TaskId]:
-        """Return the pinned tasks, and the members of the pinned indexes."""
+        """Return the pinned tasks, and their members."""
         return list(self._task_ids.union(*list(self._members_by_index.values())))
 
-    def is_member(self, task_id: TaskId) -> bool:
-        """Return whether a pinned index lists this task."""
-        return any(task_id in members for members in list(self._members_by_index.values()))
+    def is_member(self, task_id: TaskId, *, apart_from: TaskId | None = None) -> bool:
+        """Return whether a pinned index or directory, other than `apart_from`, lists this task."""
+        listed = list(self._members_by_index.items())
+        return any(task_id in members and index != apart_from for index, members in listed)
 
     def is_pinned(self, reference: Reference) -> bool:
         """Return whether this is the newest complete content of a pinned task or upstream name."""

@@ -47,6 +47,8 @@ class BypassPolicy:
 
     async def choose_bypassing(self, misses: Sequence[Miss]) -> set[BlobId]:
         """Return the blobs whose reads bypass the store. This may evict for those that return."""
+        if self.evictor.is_displacing:  # The room is for a write.
+            return {miss.reference.blob_id for miss in misses}
         costs = {miss: self._find_cost(miss) for miss in misses}
         known = {miss: cost for miss, cost in costs.items() if cost is not None}
         if not (known or self.evictor.is_exhausted):

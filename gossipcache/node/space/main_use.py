@@ -12,7 +12,7 @@ def find_main_use(catalog: Catalog, pin_table: PinTable, own_key: bytes) -> Spac
     the space that is really taken, because a link or a partial download takes less.
     """
     usage = catalog.usage
-    downloaded_bytes = catalog.estimate_evictable_bytes()
+    downloaded_bytes = catalog.estimate_downloaded_bytes()
     imported_bytes = max(0, catalog.used_bytes - downloaded_bytes)
     spread_size = sum(size for key, size in list(usage.imported_sizes.items()) if key != own_key)
     spread_bytes = min(imported_bytes, spread_size)

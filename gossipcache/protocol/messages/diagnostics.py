@@ -128,6 +128,7 @@ class AvailabilityResponse(Message, frozen=True, kw_only=True, tag="known_cause"
 MAX_LISTED_CONFLICTS = 10
 MAX_OFFLINE_SCHEDULERS = 64
 MAX_SAMPLED_NAMES = 3
+MAX_SHORT_SHARDS = 1024
 MAX_AWAITED_MACHINES = 64
 
 MachineName = Annotated[str, Meta(max_length=64)]
@@ -136,6 +137,9 @@ Rates = Annotated[tuple[Count, ...], Meta(max_length=60)]
 
 class StatusRequest(Message, frozen=True, kw_only=True, tag="get_status"):
     """A request for the receiver's disk use, traffic and view of the records."""
+
+    needs_room: bool = False
+    """Whether to wait until `evictable_bytes` is measured, however long that takes."""
 
 
 class MirrorCounts(CompactRecord, frozen=True):
@@ -173,6 +177,21 @@ class MissingCopies(CompactRecord, frozen=True):
     """Whether an online machine may have copies that it has yet to announce."""
 
 
+class ShortShardsRequest(Message, frozen=True, kw_only=True, tag="list_short_shards"):
+    """A request for the shards that lack copies, and that no other scheduler reports."""
+
+    after: TaskIdBytes | None = None
+    """The last task of the previous page."""
+
+
+class ShortShardsResponse(Message, frozen=True, kw_only=True, tag="short_shards"):
+    """One page of the shards that lack copies."""
+
+    shards: Annotated[tuple[tuple[TaskIdBytes, bool], ...], Meta(max_length=MAX_SHORT_SHARDS)]
+    """Their task ids in order, each with whether any copy is left."""
+    has_more: bool
+
+
 class StatusResponse(Message, frozen=True, kw_only=True, tag="status"):
     """The responder's status. `epoch`, `is_degraded` and `offline` count only from a scheduler."""
 
@@ -194,7 +213,7 @@ class StatusResponse(Message, frozen=True, kw_only=True, tag="status"):
     mirror: MirrorCounts = MirrorCounts()
     patches: PatchCounts = PatchCounts()
     evictable_bytes: Count = 0
-    """At most how much of `store_bytes` would make way for an import."""
+    """How much of `store_bytes` would make way for an import. Older nodes give an upper bound."""
     missing_copies: MissingCopies = MissingCopies()
     """It counts only from a scheduler."""
 

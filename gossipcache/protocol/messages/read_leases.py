@@ -8,6 +8,10 @@
                               <-       RecallLeaseRequest
     RecallLeaseResponse       ->
 
+    a holder that stops                each scheduler
+    ReturnLeasesRequest       ->
+                              <-       ReturnLeasesResponse
+
 A lease covers a subtree: one name, and all names that continue it with a slash, under any tag. It
 lasts 1.5 s. The field `folder` has the name at its root. A scheduler that does not know these
 messages grants nothing, and owes nothing.
@@ -61,3 +65,13 @@ class RecallLeaseRequest(Message, frozen=True, kw_only=True, tag="recall_lease")
 
 class RecallLeaseResponse(Message, frozen=True, kw_only=True, tag="lease_recalled"):
     """The confirmation that the holder no longer uses the lease."""
+
+
+class ReturnLeasesRequest(Message, frozen=True, kw_only=True, tag="return_leases"):
+    """The promise that a process will never use a lease again."""
+
+    process: Nonce
+
+
+class ReturnLeasesResponse(Message, frozen=True, kw_only=True, tag="leases_returned"):
+    """The confirmation that the scheduler has dropped the grants of that process."""

@@ -339,6 +339,8 @@ class ListTasksRequest(Message, frozen=True, kw_only=True, tag="list_tasks"):
 
     prefix: Cid
     after: TaskName | None
+    only_spread: bool = False
+    """Whether to omit the tasks of which neither version is a spread directory."""
 
 
 class ListedTask(CompactRecord, frozen=True):
@@ -367,6 +369,8 @@ class ListedTask(CompactRecord, frozen=True):
     """The latest version in the record's history."""
     mask: Mask = 0
     """The permissions that no copy of a file may have; see `model.modes`."""
+    is_spread: bool = False
+    """Whether this is a spread directory. `copies` and `holders` are then those of its head."""
 
 
 class ListTasksResponse(Message, frozen=True, kw_only=True, tag="tasks_listed"):

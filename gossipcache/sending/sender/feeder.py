@@ -129,7 +129,8 @@ class LocalFeeder:
         await link.send(plan)
         originals = (position for position in plan.kept if position not in inventory.uncopyable)
         kept = {inventory.digests[position]: position for position in originals}
-        stream = StreamSender(source, link, request.host_index, plan, kept, options)
+        stream_options = options if inventory.has_zstandard else replace(options, compression=False)
+        stream = StreamSender(source, link, request.host_index, plan, kept, stream_options)
         lacking = () if inventory.is_preview else set(plan.needed).difference(plan.streamed)
         served = {} if options.is_relayed else kept  # Such a source may not read a host's files.
         demand = Demand(source, lacking, served, is_short_of_space=plan.is_short_of_space)

@@ -40,7 +40,8 @@ class SourceTree:
 
     def __init__(self, paths: Sequence[str], request: Scan) -> None:
         self.started_ns = time.time_ns()
-        self.scanned = ScannedTree()
+        self._entries: dict[bytes, ScannedEntry] = {}
+        self.scanned = ScannedTree(self._entries)
         self._request = request
         self._disk = OsDisk()
         self._paths: dict[str, Path] = {}
@@ -100,7 +101,7 @@ class SourceTree:
             return
         mask = read_mask(self._disk, location, stat)
         entry = build_draft_entry(root, stat, mask, times=self._request.times)
-        self.scanned.entries[root] = ScannedEntry(entry, location, stat)
+        self._entries[root] = ScannedEntry(entry, location, stat)
         self._has_match = True
 
     def _is_selected(self, name: str, *, is_directory: bool, is_named: bool) -> bool:
@@ -148,9 +149,7 @@ class SourceTree:
             self._link_targets[os.fsdecode(root)] = _list_outer_directories(tree, location)
         for path, found in tree.entries.items():
             entry = replace(found.entry, path=root + b"/" + path)
-            scanned.entries[entry.path] = ScannedEntry(
-                entry, found.base, found.file_stat, found.name
-            )
+            self._entries[entry.path] = ScannedEntry(entry, found.base, found.file_stat, found.name)
             # A link that is younger than the scan may lead to something that the scan has missed.
             if found.file_stat.kind == "link" and found.file_stat.ctime_ns in scan_times_ns:
                 scanned.vanished.append(entry.path)
@@ -161,7 +160,7 @@ class SourceTree:
         if tree.entries or not request.path_filter.has_patterns:
             self._has_match = True
         if not tree.entries:
-            scanned.entries[root] = ScannedEntry(DirectoryEntry(root), location, stat)
+            self._entries[root] = ScannedEntry(DirectoryEntry(root), location, stat)
 
     def _is_changed_since_start(self, directory: PurePath) -> bool:
         found = self._disk.stat(directory)
@@ -176,7 +175,7 @@ class SourceTree:
         else:
             mask = read_mask(self._disk, found.path, stat)
         entry = build_draft_entry(path, stat, mask, times=self._request.times)
-        self.scanned.entries[path] = replace(found, entry=entry, file_stat=stat)
+        self._entries[path] = replace(found, entry=entry, file_stat=stat)
 
     def has_replaced_parent(self, path: bytes) -> bool:
         """Return whether another directory has taken the place of the one that held `path`."""

@@ -135,6 +135,8 @@ class Inventory(Message, frozen=True):
     """How much it has of an interrupted stream."""
     uncopyable: Annotated[frozenset[Count], BOUNDED] = frozenset()
     """Those of `digests` that the host may keep, but refuses to copy to another path."""
+    has_zstandard: bool = True
+    """Whether the host can expand a compressed stream."""
 
 
 class PartFile(Struct, frozen=True, array_like=True, gc=False):

@@ -15,8 +15,8 @@ unusable=102
 # An exit status of setup.sh.
 no_space=103
 
-# These load the native libraries, which are what may fail on another machine.
-modules=gossipcache.sending.host.receiver,gossipcache.system.zstandard
+# These load the native libraries, which are what may fail on another machine. Zstandard is optional.
+modules=gossipcache.sending.host.receiver
 modules=$modules,gossipcache.protocol.signing,ssl,cryptography.x509
 if [ "$kind" != runtime ]; then
     modules=$modules,numpy,gossipcache.daemon.background

@@ -48,6 +48,7 @@ from gossipcache.transfer.download.runner import (
     reserve_once,
 )
 from gossipcache.transfer.merkle import DigestTree
+from gossipcache.transfer.open_reads import OpenReads
 from gossipcache.transfer.store.rows import Reference
 
 DOWNLOAD_LINGER_S = 5.0
@@ -306,10 +307,13 @@ class _SharedDownload:
         else:
             self.scope.cancel()
 
-    async def wait_finished(self, waiter: _Caller) -> None:
-        """Wait for the end of the download, and see to it that an idle reader cannot delay that."""
+    def stop_lingering(self) -> None:
         if self._is_abandoned:
             self.scope.cancel()
+
+    async def wait_finished(self, waiter: _Caller) -> None:
+        """Wait for the end of the download, and see to it that an idle reader cannot delay that."""
+        self.stop_lingering()
         self._waiters.append(waiter)
         try:
             self.update_demand()
@@ -409,7 +413,7 @@ class _SharedDownload:
         """Download the blob, and deliver the result or error to every caller."""
         outcome: DownloadResult | BaseException = Interrupted("the download was cancelled")
         try:
-            with self.scope, self._catalog.protect(self.blob_id):
+            with self.scope, self._downloader.protect_target(self.blob_id, self._first.into):
                 result = await self._download(open_session)
                 self.cancel_if_removed()
                 outcome = result
@@ -469,6 +473,7 @@ class DownloadManager:
         self._on_end = on_end
         self._running: dict[BlobId, _SharedDownload] = {}
         self._background = downloader.background
+        self.open_reads = OpenReads()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run downloads in the background until cancelled."""
@@ -481,6 +486,11 @@ class DownloadManager:
 
     def is_running(self, blob_id: BlobId) -> bool:
         return blob_id in self._running
+
+    def stop_lingering(self, blob_id: BlobId) -> None:
+        """Cancel the download of a blob, if it is incomplete and its last caller has left."""
+        if blob_id in self._running:
+            self._running[blob_id].stop_lingering()
 
     def get_measured_rate(self, publisher: NodeId) -> float:
         """Return the bytes per second of the last large download of a node's content, or 0."""
@@ -534,7 +544,8 @@ class DownloadManager:
                 `DownloadHandle.prioritize_pieces` or `DownloadHandle.want_pieces`.
             linger_s: How long to keep downloading if this caller is the last to leave.
             source: A parent to use instead of asking the task's schedulers.
-            into: A file to write instead of the store. Such a download is not shared.
+            into: A file to write instead of the store. Such a download is not shared, and
+                protects nothing.
             output_device: See `PieceDemand`.
             patch_sources: See `PieceDemand`. Ignored if the download is running.
         """
@@ -553,7 +564,7 @@ class DownloadManager:
             run_reservation=run_reservation,
             patch_sources=patch_sources,
         )
-        with self._downloader.store.catalog.protect(reference.blob_id):
+        with self._downloader.protect_target(reference.blob_id, into):
             shared = await self._get_or_start_download(caller, demand)
             shared.attach(caller)
             try:

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from gossipcache.errors import GossipcacheError
 from gossipcache.model.ids import BlobId
 from gossipcache.protocol.manifest import SignedManifest
+from gossipcache.system.compression import has_zstandard
 from gossipcache.system.filesystem import DiskFile
 from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.store import Store
@@ -25,6 +26,8 @@ class PatchRoute:
 
 def find_route(catalog: Catalog, signed: SignedManifest) -> PatchRoute | None:
     """Return the shortest route to the content of `signed`. The patches need not be stored."""
+    if not has_zstandard():
+        return None
     unshared_bytes = 0
     for position, patch in enumerate(signed.manifest.patches):
         unshared_bytes = min(unshared_bytes + patch.unshared_bytes, signed.manifest.size)

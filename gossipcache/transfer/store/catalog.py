@@ -68,6 +68,7 @@ class Catalog:
         superseded_tasks: The tasks with a reference that is pending or not current.
         cache_tasks: The tasks with a reference whose retention is "cache".
         indexed_tasks: The tasks with a reference whose retention is "indexed".
+        spread_tasks: The tasks with a reference to the head of a spread directory.
     """
 
     def __init__(self, journal: Journal) -> None:
@@ -86,6 +87,7 @@ class Catalog:
         self._superseded_tasks: dict[TaskId, None] = {}
         self._cache_tasks: dict[TaskId, None] = {}
         self._indexed_tasks: dict[TaskId, None] = {}
+        self._spread_tasks: dict[TaskId, None] = {}
         self._expiring_tasks: dict[int, dict[TaskId, None]] = {}
         """The tasks with a TTL, grouped by `_get_expiry_bucket`."""
         self._referrers: dict[bytes, bytes | dict[bytes, None] | None] = {}
@@ -109,6 +111,7 @@ class Catalog:
         self.superseded_tasks: Final = self._superseded_tasks.keys()
         self.cache_tasks: Final = self._cache_tasks.keys()
         self.indexed_tasks: Final = self._indexed_tasks.keys()
+        self.spread_tasks: Final = self._spread_tasks.keys()
 
     # Lookups
 
@@ -117,7 +120,7 @@ class Catalog:
         """The space that is charged to all blobs."""
         return self._used_bytes + self.borrowed.abandoned_bytes
 
-    def estimate_evictable_bytes(self) -> int:
+    def estimate_downloaded_bytes(self) -> int:
         """Return the space that imports do not take. Some of it may be pinned, or a last copy."""
         linkable = filter(None, map(self.find_blob, list(self.linkable_blobs)))
         untallied = (blob for blob in linkable if not is_plain(blob))
@@ -552,6 +555,7 @@ class WritableCatalog(Catalog):
         retentions = [item.retention for item in references]
         _set_member(self._cache_tasks, task_id, "cache" in retentions)
         _set_member(self._indexed_tasks, task_id, "indexed" in retentions)
+        _set_member(self._spread_tasks, task_id, any(item.is_spread for item in references))
         self._move_expiring_task(task_id, _get_expiry_bucket(old), _get_expiry_bucket(references))
 
     def _move_expiring_task(self, task_id: TaskId, old: int | None, new: int | None) -> None:

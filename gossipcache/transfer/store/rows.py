@@ -4,7 +4,7 @@ As in Git, content is immutable and addressed by its hash (`Blob`), and a name o
 (`Reference`). Rows are immutable snapshots. Sizes are in bytes and times are Unix timestamps.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
 from typing import Literal
 
@@ -162,6 +162,25 @@ class Blob(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     def size(self) -> int:
         return self.info.size
 
+    def list_places(self, start: int, stop: int) -> list[tuple[int, int, int]]:
+        """Return the file number, file offset and size of each consecutive part of a range."""
+        places, position = [], 0
+        for number, offset, size in self._iter_layout():
+            first, last = max(start, position), min(stop, position + size)
+            if first < last:
+                places.append((number, offset + first - position, last - first))
+            position += size
+        return places
+
+    def _iter_layout(self) -> Iterator[tuple[int, int, int]]:
+        base, base_offset, position = self.location.file_number, self.location.pack_offset or 0, 0
+        for segment in self.segments:
+            gap = segment.offset - position
+            yield base, base_offset, gap
+            yield segment.file_number, 0, segment.size
+            base_offset, position = base_offset + gap, segment.offset + segment.size
+        yield base, base_offset, self.size - position
+
     @property
     def charged_bytes(self) -> int:
         """What the blob adds to the charges of its segments. It may be negative."""
@@ -297,6 +316,11 @@ class Reference(Struct, frozen=True, kw_only=True, array_like=True, gc=False):
     def upstream(self) -> str:
         """See `Manifest.upstream`. This decodes only the manifests of mirrored content."""
         return self.signed.manifest.upstream if self.cid.startswith(MIRROR_PREFIX) else ""
+
+    @property
+    def is_spread(self) -> bool:
+        """See `Manifest.is_spread`. This decodes only the manifests of directories."""
+        return self.digest_scheme == "tree" and self.signed.manifest.is_spread
 
     @property
     def manifest_hash(self) -> bytes:

@@ -8,7 +8,7 @@ from collections import Counter
 from functools import lru_cache
 from typing import Final, get_args
 
-from gossipcache.model.ids import PART_PREFIX, UPLOAD_PREFIX, BlobId, is_internal
+from gossipcache.model.ids import PART_PREFIX, SHARD_PREFIX, UPLOAD_PREFIX, BlobId, is_internal
 from gossipcache.model.results import UsageReason
 from gossipcache.transfer.store.rows import Blob, Reference
 
@@ -40,6 +40,10 @@ class UsageTally:
         """Return the first reason that any reference gives, provided that the blob is complete."""
         counts = zip(REASONS, self._counts.get(blob_id, _NO_REFERENCES), strict=True)
         return next((reason for reason, count in counts if count), "partial")
+
+    def list_unimported_blobs(self) -> list[BlobId]:
+        """Return the blobs that have a reference, and another reason than "imported"."""
+        return [key for key in list(self._counts) if self.get_reason(key) != "imported"]
 
     def count_blob(self, blob: Blob | None, sign: int) -> None:
         """Add a blob to the totals, or subtract it if `sign` is -1."""
@@ -73,8 +77,8 @@ def find_reason(reference: Reference, *, is_complete: bool) -> UsageReason:
     """Return why a reference keeps its blob on the disk."""
     if reference.upstream:
         return "mirrored"
-    is_upload = reference.cid.startswith((UPLOAD_PREFIX, PART_PREFIX))
-    if is_internal(reference.cid) and not (is_upload or reference.retention == "indexed"):
+    is_content = reference.cid.startswith((UPLOAD_PREFIX, PART_PREFIX, SHARD_PREFIX))
+    if is_internal(reference.cid) and not (is_content or reference.retention == "indexed"):
         return "metadata"
     if not is_complete or reference.state == "unpublished":
         return "partial"

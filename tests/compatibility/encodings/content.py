@@ -1,5 +1,6 @@
 """How content is hashed, laid out, patched and described in pieces."""
 
+import struct
 from contextlib import closing
 from typing import Any
 from unittest.mock import Mock
@@ -9,6 +10,7 @@ import numpy as np
 from gossipcache.gateway.s3.checksums import compute_composite_checksum
 from gossipcache.gateway.s3.metadata import format_part_sizes
 from gossipcache.gateway.s3.multipart import compute_multipart_etag
+from gossipcache.model.ids import BlobId
 from gossipcache.protocol import bitmap
 from gossipcache.protocol.blob import BlobInfo
 from gossipcache.protocol.index import decode_index
@@ -24,6 +26,7 @@ from gossipcache.protocol.listing import (
     encode_listing,
     hash_listing,
 )
+from gossipcache.protocol.spread import Shard, decode_head, encode_head
 from gossipcache.protocol.tar import VirtualTar
 from gossipcache.system.disk import OsDisk
 from gossipcache.transfer.merkle import DigestTree, hash_leaves
@@ -130,8 +133,22 @@ def _build_listing_with_denied_bits() -> Listing:
     return build_listing(entries, {b"a/": 0o077, b"c/": 0o066})
 
 
+def _write_head() -> bytes:
+    shards = [Shard("set", BlobId(make_noise(32)), 600), Shard("old", BlobId(b"b" * 32), 2**20)]
+    offsets = struct.pack("<3Q", 5, 70_000, 0)
+    return b"".join(encode_head(shards, encode_listing(_build_listing()), offsets))
+
+
+def _read_head(data: bytes) -> list[Any]:
+    digest = hash_listing(encode_listing(_build_listing()))
+    table, listing, offsets = decode_head(data, Mock(digest=f"tree:{digest}"))
+    shards = [(shard.query.cid, shard.query.tag, shard.size) for shard in table.shards]
+    return [shards, [file.path for file in listing.files()], list(offsets)]
+
+
 def _build_tar() -> str:
-    tar = VirtualTar(_build_listing(), 100, 2**20)
+    listing = _build_listing()
+    tar = VirtualTar(listing, listing.list_offsets(100, 2**20))
     parts = tar.iter_range(0, tar.size)
     return summarize(
         b"".join(
@@ -146,7 +163,7 @@ def _lay_out(sizes: list[int]) -> str:
         FileEntry(b"Dir/%d.bin" % number, size, False, b"") for number, size in enumerate(sizes)
     ]
     layout = Layout(files, 9, 1024)
-    return summarize(repr((layout.size, layout.offsets, layout.choose_segments())).encode())
+    return summarize(repr((layout.size, list(layout.offsets), layout.choose_segments())).encode())
 
 
 def _hash_digest_trees() -> list[Any]:
@@ -166,6 +183,7 @@ ENCODINGS = {
     "listing with denied bits": Encoding(
         lambda: encode_listing(_build_listing_with_denied_bits()), decode_listing
     ),
+    "head of a spread directory": Encoding(_write_head, _read_head),
     "bitfield": Encoding(
         lambda: bitmap.encode_bitfield(_PIECES.bits, _PIECES.total), bitmap.decode_bitfield
     ),

@@ -2,6 +2,7 @@
 
 import json
 import os
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -11,7 +12,15 @@ import pytest
 from gossipcache.gateway.huggingface.api import MAX_HTTP_DOWNLOAD_BYTES
 from gossipcache.gateway.huggingface.upstream import MAX_LISTED_FILES
 from gossipcache.testing import cluster
-from tests.fakes.origin import COMMIT, HUB_PAGE_SIZE, HUB_TOKEN, XET_HASH, FakeHub, OriginResponse
+from tests.fakes.origin import (
+    COMMIT,
+    HUB_PAGE_SIZE,
+    HUB_TOKEN,
+    XET_HASH,
+    FakeHub,
+    OriginRequest,
+    OriginResponse,
+)
 from tests.gateway.conftest import GatewayClient
 from tests.gateway.huggingface.test_api import import_model
 from tests.gateway.huggingface.test_rate_limits import get
@@ -106,9 +115,29 @@ def test_directory_of_large_repository_is_listed_page_by_page(
     found = json.loads(gateway("POST", f"{API}/paths-info/main", b"paths=data/0007").body)
     assert [entry["path"] for entry in found] == ["data/0007"]
     assert len(hub.log) == 4
-    assert get(gateway, API).status == 200  # This caches a listing, which has other cursors.
+    read_page(gateway, f"{API}/tree/main?recursive=true")  # Its listing has other cursors.
     second, link = read_page(gateway, link)
     assert ([entry["path"] for entry in first + second], link) == (names, "")
+
+
+def test_first_page_of_large_repository_arrives_when_listing_is_slow(
+    hub: FakeHub, gateway: GatewayClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    route, released = hub.route, threading.Event()
+
+    def hold_later_pages(request: OriginRequest) -> OriginResponse:
+        if "cursor" in request.query:
+            released.wait()
+        return route(request)
+
+    hub.files |= {f"data/{number}": b"" for number in range(HUB_PAGE_SIZE)}
+    monkeypatch.setattr(hub, "route", hold_later_pages)
+    try:
+        first, link = read_page(gateway, f"{API}/tree/main?recursive=true")
+    finally:
+        released.set()
+    second, link = read_page(gateway, link)
+    assert ([entry["path"] for entry in first + second], link) == (sorted(hub.files), "")
 
 
 def test_huge_repository_is_served_without_second_attempt_to_list_it(
@@ -116,6 +145,7 @@ def test_huge_repository_is_served_without_second_attempt_to_list_it(
 ) -> None:
     hub.files |= {f"data/{number}": b"" for number in range(MAX_LISTED_FILES + 1)}
     assert json.loads(get(gateway, API).body)["sha"] == COMMIT
+    get(gateway, f"{API}/tree/{COMMIT}?cursor=")  # This waits for the attempt, however long it is.
     hub.log.clear()
     entries, link = read_page(gateway, f"{API}/tree/{COMMIT}?recursive=true")
     assert (len(entries), len(hub.log)) == (HUB_PAGE_SIZE, 1)

@@ -8,6 +8,7 @@ import pytest
 
 from gossipcache.gateway.huggingface.upstream import UPSTREAM_PAGE_SIZE
 from gossipcache.testing import cluster
+from tests.e2e.cluster import wait_until
 from tests.fakes.origin import (
     COMMIT,
     EXPIRED_HUB_TOKEN,
@@ -92,11 +93,19 @@ def test_token_file_may_have_byte_order_mark_quotes_and_comments(
 
 
 @pytest.mark.parametrize("token", [EXPIRED_HUB_TOKEN, REVOKED_HUB_TOKEN])
-def test_public_model_is_fetched_when_token_of_node_is_refused(
-    gateway: GatewayClient, token_file: Path, token: str
+def test_public_model_is_fetched_with_one_warning_when_token_of_node_is_refused(
+    hub: FakeHub, gateway: GatewayClient, token_file: Path, token: str
 ) -> None:
+    log = gateway.node.home / "node.log"
     token_file.write_text(token)
-    assert get(gateway, "/me/model/resolve/main/config.json").body == b"{}"
+    for name in ("config.json", "model.bin"):
+        assert get(gateway, f"/me/model/resolve/main/{name}").body == FILES[name]
+    wait_until(lambda: "hub_token_file" in log.read_text(), "the refusal is logged")
+    assert log.read_text().count("the Hub refuses the token") == 1
+    assert token not in log.read_text()
+    hub.limits_anonymous = True
+    limited = get(gateway, "/api/models/me/gated")
+    assert (limited.status, b"hub_token_file" in limited.body) == (429, True)
 
 
 @pytest.mark.parametrize("is_large", [False, True])
@@ -128,6 +137,8 @@ def test_file_of_large_repository_is_fetched_without_listing(
     assert [request.method for request in hub.log] == ["GET", "HEAD", "GET", "HEAD", "GET"]
     assert get(gateway, "/me/model/resolve/main/x").headers["x-error-code"] == "EntryNotFound"
     assert b"data/999" in get(gateway, "/api/models/me/model").body
+    assert not any("/tree/" in request.path for request in hub.log)
+    assert b"data/999" in get(gateway, "/api/models/me/model/tree/main?recursive=true").body
     hub.log.clear()
     assert get(gateway, "/me/model/resolve/main/data/8").body == b"8"
     assert len(hub.log) == 1

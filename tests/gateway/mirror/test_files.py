@@ -7,12 +7,14 @@ import threading
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import get_args
 
 import pytest
 
 from gossipcache.gateway.mirror.metrics import ByteSource
+from gossipcache.home.config_file import update_config
+from gossipcache.home.directory import Home
 from gossipcache.testing import cluster
 from tests.control import call_api
 from tests.e2e.cluster import wait_until
@@ -20,11 +22,16 @@ from tests.fakes.origin import COMMIT, FakeHub, OriginRequest, OriginResponse
 from tests.gateway.conftest import LIMIT_S, GatewayClient
 
 SIZE = 3 * 2**20
-NAMES = ("streamed", "ranged", "corrupt", "counted", "parts", "sparse", "late", "footer", "sliced")
+NAMES = (
+    "streamed", "ranged", "corrupt", "counted", "parts", "sparse", "late", "footer", "sliced",
+    "abandoned", "overtaken-0", "overtaken-1", "broken", "broken-wrong", "broken-short",
+    "broken-long", "still-broken", "broken-closed",
+)  # fmt: skip
 FILES = {name: os.urandom(SIZE) for name in NAMES} | {
     "parts": os.urandom(10 * 2**20),
     "sparse": b"x".ljust(SIZE, b"\0"),
 }
+MISSING = OriginResponse(404, headers={"x-error-code": "EntryNotFound"})
 LAYERS = {f"layer-{number}": os.urandom(2**20 + 1) for number in range(12)}
 
 
@@ -189,8 +196,140 @@ def test_mirror_withholds_last_chunk_and_caches_nothing_when_origin_is_corrupt(
             with pytest.raises((ConnectionError, http.client.IncompleteRead)):
                 response.read()
     assert gateways[0]("GET", build_path("corrupt")).body == FILES["corrupt"]
-    for gateway in gateways[:2]:
+    for gateway in gateways:
         assert gateway("GET", build_path("corrupt"), headers={"Range": "bytes=9-"}).status == 422
+    for wanted, part in (("bytes=9-18", slice(9, 19)), ("bytes=-10", slice(-10, None))):
+        response = gateways[2]("GET", build_path("corrupt"), headers={"Range": wanted})
+        assert response.body == FILES["corrupt"][part]
+
+
+@pytest.mark.slow
+def test_mirror_refuses_to_resume_until_deleted_when_client_left_before_checksum_failed(
+    hub: FakeHub, gateways: list[GatewayClient], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def resume() -> int:
+        return gateways[1]("GET", path, headers={"Range": "bytes=100-"}).status
+
+    path = build_path("abandoned")
+    with monkeypatch.context() as patch:
+        patch.setattr(hub, "replacement_body", os.urandom(SIZE))
+        with hub.stall_next_download(), open_download(gateways[0], "abandoned") as response:
+            assert response.read(100) != FILES["abandoned"][:100]
+    # This waits for the claim of the corrupt fetch. It fails if it has followed that spool.
+    with suppress(ConnectionError, http.client.IncompleteRead):
+        gateways[2]("GET", path)
+    assert gateways[2]("GET", path).body == FILES["abandoned"]
+    assert resume() == 422
+    gateways[1].node.delete("me/model")
+    assert resume() == 206
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("resumed_at", [0, 1])
+def test_mirror_does_not_complete_resumed_download_before_fetch_is_verified(
+    hub: FakeHub, gateways: list[GatewayClient], monkeypatch: pytest.MonkeyPatch, resumed_at: int
+) -> None:
+    def is_passed_through() -> bool:
+        return any(one.path == path and "range" in one.headers for one in hub.log)
+
+    name, address = f"overtaken-{resumed_at}", gateways[resumed_at].address
+    path = build_path(name)
+    monkeypatch.setattr(hub, "replacement_body", os.urandom(SIZE))
+    with closing(http.client.HTTPConnection(address, timeout=LIMIT_S)) as connection:
+        with hub.stall_next_download():
+            with open_download(gateways[0], name) as response:
+                assert response.read(100) != FILES[name][:100]
+            monkeypatch.undo()
+            connection.request("GET", path, headers={"Range": "bytes=100-"})
+            wait_until(is_passed_through, "the range has overtaken the fetch")
+            response = connection.getresponse()
+        with pytest.raises((ConnectionError, http.client.IncompleteRead)):
+            response.read()
+
+
+def break_off_fetch(hub: FakeHub, gateway: GatewayClient, name: str, received: bytes) -> None:
+    """Let a fetch receive `received`, after which the origin refuses to send the rest."""
+    route = hub.route
+
+    def refuse_ranges(request: OriginRequest) -> OriginResponse:
+        return MISSING if "range" in request.headers else route(request)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(hub, "route", refuse_ranges)
+        patch.setattr(hub, "replacement_body", received.ljust(SIZE))
+        patch.setattr(hub, "disconnect_after_bytes", len(received))
+        assert download_from(gateway, name, 0) is None
+
+
+def download_from(gateway: GatewayClient, name: str, start: int, last: str = "") -> bytes | None:
+    """Return a file from `start` on, or None if the response fails."""
+    headers = {"Range": f"bytes={start}-{last}"} if start else {}
+    with suppress(ConnectionError, http.client.IncompleteRead):
+        response = gateway("GET", build_path(name), headers=headers)
+        if response.status in (200, 206):
+            return response.body
+    return None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "sizes", "wrong_size"),
+    [
+        ("broken", [2**21 + 7, 2**20 + 5, 2**20 + 5], None),
+        ("broken-wrong", [2**21], 2**21),
+        ("broken-short", [2**20 + 5, 2**21 + 7], 2**20 + 5),
+        ("broken-long", [2**21 + 7, 2**20 + 5], 2**21 + 7),
+    ],
+)
+def test_mirror_resumes_only_if_fetches_that_broke_off_had_right_bytes(
+    hub: FakeHub, gateways: list[GatewayClient], name: str, sizes: list[int], wrong_size: int | None
+) -> None:
+    for size in sizes:
+        received = os.urandom(size) if size == wrong_size else FILES[name][:size]
+        break_off_fetch(hub, gateways[0], name, received)
+
+    expected = None if wrong_size else FILES[name][100:]
+    assert [download_from(one, name, 100) == expected for one in gateways[::-1]] == [True] * 3
+    assert download_from(gateways[0], name, 0) == FILES[name]
+    response = gateways[1]("GET", build_path(name), headers={"Range": "bytes=100-"})
+    assert response.status == (422 if wrong_size else 206)
+
+
+@pytest.mark.slow
+def test_mirror_verifies_broken_fetch_when_resumed_range_names_its_end(
+    hub: FakeHub, gateways: list[GatewayClient]
+) -> None:
+    break_off_fetch(hub, gateways[0], "broken-closed", os.urandom(2**21))
+    assert download_from(gateways[1], "broken-closed", 2**21, str(SIZE - 1)) is None
+    response = gateways[1]("GET", build_path("broken-closed"), headers={"Range": "bytes=100-"})
+    assert response.status == 422
+
+
+@pytest.mark.slow
+def test_mirror_resumes_after_broken_fetch_when_file_exceeds_quota() -> None:
+    with FakeHub(FILES) as hub, cluster(nodes=2, settings=build_settings(hub)) as (large, small):
+        small.kill()
+        update_config(Home(small.home), {"store.quota_bytes": "2MiB"})
+        small.start()
+        break_off_fetch(hub, GatewayClient(large), "broken", FILES["broken"][: 2**21])
+        assert download_from(GatewayClient(small), "broken", 100) == FILES["broken"][100:]
+
+
+@pytest.mark.slow
+def test_mirror_does_not_complete_resumed_download_while_every_fetch_breaks_off(
+    hub: FakeHub, gateways: list[GatewayClient]
+) -> None:
+    name, route = "still-broken", hub.route
+
+    def refuse_whole_file(request: OriginRequest) -> OriginResponse:
+        is_fetch = request.method == "GET" and "range" not in request.headers
+        return MISSING if is_fetch and "/resolve/" in request.path else route(request)
+
+    break_off_fetch(hub, gateways[0], name, FILES[name][: 2**21])
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(hub, "route", refuse_whole_file)
+        assert download_from(gateways[1], name, 100) is None
+    assert download_from(gateways[1], name, 100) == FILES[name][100:]
 
 
 @pytest.mark.slow

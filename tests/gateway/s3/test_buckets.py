@@ -1,5 +1,8 @@
 """Tests for the creation, deletion and listing of buckets."""
 
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
 import pytest
 
 from tests.gateway.s3.test_api import Gateways, create_upload, xml_texts
@@ -57,6 +60,17 @@ def test_bucket_of_imported_file_outlives_delete_objects(gateways: Gateways) -> 
     two("POST", "/s3/emptied?delete", b"<Delete><Object><Key>key</Key></Object></Delete>")
     assert one("HEAD", "/s3/emptied").status == 200
     assert one("DELETE", "/s3/emptied").status == 204
+
+
+@pytest.mark.slow
+def test_bucket_of_imported_files_outlives_concurrent_deletions(gateways: Gateways) -> None:
+    one, two = gateways
+    names = [f"crowded/{number}" for number in range(16)]
+    with ThreadPoolExecutor(len(names)) as pool:
+        list(pool.map(partial(one.node.import_bytes, b"imported"), names))
+        responses = list(pool.map(lambda name: two("DELETE", f"/s3/{name}"), names))
+    assert {response.status for response in responses} == {204}
+    assert one("DELETE", "/s3/crowded").status == 204
 
 
 @pytest.mark.slow

@@ -91,7 +91,7 @@ def test_get_returns_one_part_with_its_checksum(gateways: Gateways, multipart: s
     assert get_checksum_headers(got) == {"sha256": PART_CHECKSUMS[1], "type": "COMPOSITE"}
     head = two("HEAD", f"{multipart}?partNumber=1")
     assert head.headers["content-length"] == str(MIN_PART_BYTES)
-    assert error_of(two("GET", f"{multipart}?partNumber=3")) == (400, ["InvalidPart"])
+    assert error_of(two("GET", f"{multipart}?partNumber=3")) == (416, ["InvalidPartNumber"])
     assert two("GET", f"{multipart}?partNumber=1", headers={"range": "bytes=0-1"}).status == 400
 
 
@@ -102,7 +102,7 @@ def test_imported_file_is_its_only_part(gateways: Gateways, data: bytes) -> None
     one.node.import_bytes(data, name)
     got = one("GET", f"/s3/{name}?partNumber=1")
     assert (got.body, got.headers.get("x-amz-mp-parts-count")) == (data, None)
-    assert error_of(one("GET", f"/s3/{name}?partNumber=2")) == (400, ["InvalidPart"])
+    assert error_of(one("GET", f"/s3/{name}?partNumber=2")) == (416, ["InvalidPartNumber"])
     attributes = one("GET", f"/s3/{name}?attributes", headers=ALL_ATTRIBUTES)
     assert xml_texts(attributes, "ObjectSize") == [str(len(data))]
     assert xml_texts(attributes, "ObjectParts") == xml_texts(attributes, "Checksum") == []

@@ -46,6 +46,8 @@ class FakeBucket(FakeOrigin):
     def __init__(self) -> None:
         super().__init__()
         self.objects: dict[str, tuple[bytes, dict[str, str]]] = {}
+        self.part_bytes = 4
+        """The size of the parts of an object whose ETag ends in their number."""
         self.secret_key = SECRET_KEY
         self.region = ""
         """The only region that a request may be signed for, if any."""
@@ -79,6 +81,17 @@ class FakeBucket(FakeOrigin):
         data, headers = self.objects[request.path]
         if request.headers.get("if-match", headers["etag"]) != headers["etag"]:
             return OriginResponse(412)
+        number = int(dict(query).get("partNumber", 0))
+        if number:
+            start = (number - 1) * self.part_bytes
+            part = data[start : start + self.part_bytes]
+            if not part:
+                return make_error(416, "InvalidPartNumber")
+            described = {
+                "content-range": f"bytes {start}-{start + len(part) - 1}/{len(data)}",
+                "x-amz-mp-parts-count": headers["etag"].strip('"').rpartition("-")[2],
+            }
+            return OriginResponse(206, part, headers | described)
         return OriginResponse(200, data, dict(headers), is_file=True)
 
 
@@ -274,6 +287,32 @@ def test_mirror_honors_metadata_conditions_and_ranges(
     assert send(gateways[0], "data/typed", if_none_match=part.headers["etag"]).status == 304
     assert send(gateways[0], "data/typed", if_match='"other"').status == 412
     assert b"InvalidRange" in send(gateways[0], "data/typed", range="bytes=9-").body
+
+
+@pytest.mark.slow
+def test_mirror_serves_parts_as_origin_has_them_also_when_it_is_down(
+    bucket: FakeBucket, gateways: list[GatewayClient], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bucket.put("parts", b"0123456", {"etag": '"parts-2"'})
+    assert b"InvalidPartNumber" in send(gateways[0], "data/parts?partNumber=3").body
+    for gateway in gateways:
+        parts = [send(gateway, f"data/parts?partNumber={number}") for number in (1, 2)]
+        assert [(part.status, part.body) for part in parts] == [(206, b"0123"), (206, b"456")]
+        assert parts[1].headers["content-range"] == "bytes 4-6/7"
+        assert parts[0].headers["x-amz-mp-parts-count"] == "2"
+        monkeypatch.setattr(bucket, "is_down", True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("data", [b"", b"0123456"])
+def test_mirror_serves_object_as_its_only_part_when_it_was_stored_in_one_request(
+    bucket: FakeBucket, gateways: list[GatewayClient], data: bytes
+) -> None:
+    bucket.put("whole", data)
+    part = send(gateways[0], "data/whole?partNumber=1")
+    assert (part.status, part.body) == (206 if data else 200, data)
+    assert "x-amz-mp-parts-count" not in part.headers
+    assert send(gateways[0], "data/whole?partNumber=2").status == 416
 
 
 @pytest.mark.slow

@@ -107,6 +107,57 @@ def test_request_succeeds_when_parameter_is_harmless(gateway: GatewayClient) -> 
     assert gateway("DELETE", f"{KEY}?versionId=null").status == 204
 
 
+@pytest.mark.parametrize(
+    ("method", "path", "status"),
+    [
+        ("GET", KEY, 200),
+        ("HEAD", KEY, 200),
+        ("GET", f"{KEY}?partNumber=1", 206),
+        ("GET", "/s3/strict?list-type=2", 200),
+        ("POST", f"{KEY}?uploads", 200),
+        ("DELETE", KEY, 204),
+    ],
+)
+@pytest.mark.usefixtures("etag")
+def test_request_succeeds_when_it_has_checksum_of_its_empty_body(
+    gateway: GatewayClient, method: str, path: str, status: int
+) -> None:
+    """The AWS SDK for Java sends these with GetObject."""
+    headers = {"x-amz-checksum-crc32": encode_crc32(b""), "x-amz-checksum-mode": "ENABLED"}
+    assert gateway(method, path, headers=headers).status == status
+
+
+def test_multipart_upload_succeeds_when_each_request_repeats_options(
+    gateway: GatewayClient,
+) -> None:
+    """minio-go names the algorithm on each part."""
+    options = {
+        "x-amz-checksum-algorithm": "CRC32",
+        "x-amz-checksum-type": "FULL_OBJECT",
+        "x-amz-meta-a": "b",
+    }
+    created = gateway("POST", f"{KEY}?uploads", headers=options)
+    upload = f"{KEY}?uploadId={xml_texts(created, 'UploadId')[0]}"
+    headers = options | {"x-amz-checksum-crc32": encode_crc32(b"data")}
+    assert gateway("PUT", f"{upload}&partNumber=1", b"other", headers).status == 400
+    etag = gateway("PUT", f"{upload}&partNumber=1", b"data", headers).headers["etag"]
+    document = f"<Upload><Part><PartNumber>1</PartNumber><ETag>{etag}</ETag></Part></Upload>"
+    assert gateway("POST", upload, document.encode(), headers).status == 200
+    stored = gateway("GET", KEY)
+    assert (stored.body, stored.headers["x-amz-meta-a"]) == (b"data", "b")
+
+
+def test_unsatisfiable_read_reports_what_object_has(gateway: GatewayClient) -> None:
+    """The AWS CRT starts with a range, and recognizes an empty object by these fields."""
+    assert gateway("PUT", KEY, b"").status == 200
+    refused = gateway("GET", KEY, headers={"range": "bytes=0-8388607"})
+    assert (refused.status, refused.headers["content-type"]) == (416, "application/xml")
+    assert xml_texts(refused, "ActualObjectSize") == ["0"]
+    assert xml_texts(refused, "RangeRequested") == ["bytes=0-8388607"]
+    assert gateway("GET", f"{KEY}?partNumber=1").status == 200
+    assert xml_texts(gateway("GET", f"{KEY}?partNumber=2"), "ActualPartCount") == ["1"]
+
+
 @pytest.mark.parametrize("path", ["/s3/", "/s3/strict", KEY, "/s3/strict/missing"])
 def test_anonymous_read_is_refused_when_gateway_has_tokens(
     token_gateway: GatewayClient, path: str

@@ -1,5 +1,6 @@
 """Tests that a mirrored bucket outlives the node's credentials, and is found in any region."""
 
+import json
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -7,8 +8,9 @@ from pathlib import Path
 import httpx2
 import pytest
 
-from gossipcache.gateway.s3.signer import BucketSigner
+from gossipcache.gateway.s3.signer import MAX_SEARCHES_PER_WINDOW, BucketSigner
 from gossipcache.testing import cluster
+from tests.fakes.origin import FakeOrigin, OriginRequest, OriginResponse
 from tests.gateway.conftest import GatewayClient
 from tests.gateway.s3.test_mirror import SECRET_KEY, FakeBucket, make_error
 
@@ -50,6 +52,33 @@ def test_mirror_uses_credentials_when_they_are_added_or_replaced(
         assert gateway("GET", "/s3/data/key").status == 403
         write_credentials(credentials_file, bucket.secret_key)
         assert gateway("GET", "/s3/data/key").body == b"data"
+
+
+class FakeIssuer(FakeOrigin):
+    """A container's endpoint for credentials. Like STS, it issues new keys each time."""
+
+    def route(self, request: OriginRequest) -> OriginResponse:
+        keys = {"AccessKeyId": f"key{len(self.log)}", "SecretAccessKey": SECRET_KEY, "Token": "a"}
+        return OriginResponse(body=json.dumps(keys | {"Expiration": "2099-01-01T00:00Z"}).encode())
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("credentials_file")
+@pytest.mark.parametrize(
+    ("code", "fetches"), [("AccessDenied", 1), ("InvalidAccessKeyId", MAX_SEARCHES_PER_WINDOW)]
+)
+def test_mirror_fetches_few_credentials_when_every_request_is_refused(
+    bucket: FakeBucket, monkeypatch: pytest.MonkeyPatch, code: str, fetches: int
+) -> None:
+    settings = {"gateway.listen": "127.0.0.1:0", "gateway.s3_origins": f"{bucket.address}/data"}
+    monkeypatch.setattr(bucket, "route", lambda _request: make_error(403, code))
+    with FakeIssuer() as issuer:
+        monkeypatch.setenv("AWS_CONTAINER_CREDENTIALS_FULL_URI", issuer.address)
+        with cluster(1, settings) as (node,):
+            for number in range(10):
+                assert GatewayClient(node)("HEAD", f"/s3/data/{number}").status == 403
+    assert len(issuer.log) == fetches
+    assert len(bucket.log) == 2 * 10 + fetches - 1
 
 
 @pytest.mark.slow

@@ -11,7 +11,7 @@ import pytest
 
 from gossipcache import open_node
 from gossipcache.errors import IntegrityError
-from gossipcache.node.commands import blob_sources, read_cache
+from gossipcache.node.fetch import blob_sources, read_cache
 from gossipcache.transfer.store.integrity import read_leaves
 from tests.node.harness import PIECE_BYTES, SimCluster, query, run_in_cluster
 

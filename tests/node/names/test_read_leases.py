@@ -95,6 +95,85 @@ def test_lease_covers_many_subtrees_that_are_each_read_rarely():
     run_in_cluster(test)
 
 
+@pytest.mark.slow
+def test_reader_of_many_names_returns_to_one_lease_after_a_write():
+    async def test(world):
+        names = [f"set/{number}" for number in range(20)]
+        await world.import_many("n0", names, 10)
+
+        async def read_for(duration_s):
+            with trio.move_on_after(duration_s):
+                async with trio.open_nursery() as nursery:
+                    for name in names:
+                        nursery.start_soon(read_slowly, name)
+
+        async def read_slowly(name):
+            while True:
+                await read_content(world, "n1", name)
+                await trio.sleep(READ_LEASE_S / (2 * MIN_READS))
+
+        await read_for(READ_LEASE_S)
+        await put(world, "set/other", b"a")
+        await read_for(4 * READ_LEASE_S)
+        with record_requests(world, "n1", ReadLeaseRequest) as requests:
+            await read_for(READ_LEASE_S)
+        assert {request.folder for request in requests} == {"set"}
+        assert [await count_lookups(world, "n1", name) for name in names] == [0] * len(names)
+
+    run_in_cluster(test)
+
+
+def test_silent_scheduler_ends_no_lease():
+    async def silence_one(target, _request, send):
+        if target == "n2":
+            await trio.sleep_forever()
+        return await send()
+
+    async def test(world):
+        await put(world, "name", b"a")
+        await read_often(world, "n1", "name")
+        with intercept_requests(world, "n1", Message, silence_one):
+            await read_often(world, "n1", "name", count=100)
+            with record_requests(world, "n1", ReadRecordsRequest) as lookups:
+                await read_often(world, "n1", "name", count=200)
+        assert lookups == []
+
+    run_in_cluster(test)
+
+
+def test_late_grant_voids_no_kept_read():
+    async def answer_late(target, _request, send):
+        response = await send()
+        await trio.sleep(0.5 if target == "n2" else 0)
+        return response
+
+    async def test(world):
+        await put(world, "name", b"a")
+        await read_often(world, "n1", "name")
+        with (
+            intercept_requests(world, "n1", ReadLeaseRequest, answer_late),
+            record_requests(world, "n1", ReadRecordsRequest) as lookups,
+        ):
+            await read_often(world, "n1", "name", count=200)
+        assert lookups == []
+
+    run_in_cluster(test)
+
+
+def test_node_uses_no_lease_after_it_has_returned_them():
+    async def test(world):
+        await put(world, "name", b"a")
+        await read_often(world, "n1", "name")
+        await world.run_on_node("n1", lambda _: get_holder(world, "n1").return_leases())
+        await read_often(world, "n1", "name")
+        with record_requests(world, "n0", RecallLeaseRequest) as recalls:
+            await put(world, "name", b"b")
+        assert recalls == []
+        assert await read_content(world, "n1", "name") == b"b"
+
+    run_in_cluster(test)
+
+
 def test_consistent_read_ignores_lease():
     async def test(world):
         await world.import_tree("n0", "tree", FILES)
@@ -245,6 +324,7 @@ def test_write_waits_when_another_process_answers_the_recall():
     run_in_cluster(test, nodes=2)
 
 
+@pytest.mark.slow
 def test_reader_that_hears_no_recall_delays_only_one_write():
     async def test(world):
         async def lose(*_arguments):

@@ -31,15 +31,24 @@ CHAOS_SCENARIOS = [name for name in load_scenarios() if name.startswith("chaos")
 OTHER_SCENARIOS = sorted(load_scenarios().keys() - {*BROADCAST_SCENARIOS, *CHAOS_SCENARIOS})
 FAST_SCENARIOS = {"owner-death", "owner-death-during-export"}
 """`make test` runs these, because they show that there is no single point of failure."""
+SOAK_SCENARIOS = {
+    "broadcast-zone-dies", "chaos-disk", "chaos-liars", "chaos-network", "chaos-nodes",
+    "fault-extreme-values", "full-cache-epochs", "partition-forget", "partition-merge",
+    "patch-outages", "readers-parallel", "readers-range", "request-burst", "rolling-reboot",
+}  # fmt: skip
+"""`make soak` runs these. Each takes over half a minute on a slow machine, and CI runs others of
+its kind."""
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        pytest.param(name, marks=() if name in FAST_SCENARIOS else pytest.mark.slow)
-        for name in OTHER_SCENARIOS
-    ],
-)
+def mark_by_duration(name: str) -> object:
+    if name in FAST_SCENARIOS:
+        return name
+    return pytest.param(
+        name, marks=pytest.mark.soak if name in SOAK_SCENARIOS else pytest.mark.slow
+    )
+
+
+@pytest.mark.parametrize("name", list(map(mark_by_duration, OTHER_SCENARIOS)))
 def test_scenario_holds_invariants(name: str) -> None:
     scenario = find_scenario(name)
     nodes = NODE_COUNT_OVERRIDES.get(name, min(scenario.nodes, MAX_NODES))
@@ -48,8 +57,7 @@ def test_scenario_holds_invariants(name: str) -> None:
     assert not report.vacuous
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", CHAOS_SCENARIOS)
+@pytest.mark.parametrize("name", list(map(mark_by_duration, CHAOS_SCENARIOS)))
 def test_chaos_scenario_holds_invariants(name: str) -> None:
     report = run_scenario(find_scenario(name), seed=1, nodes=4)
     assert report.violations == []

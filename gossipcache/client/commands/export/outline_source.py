@@ -24,7 +24,11 @@ from gossipcache.client.commands.export.fetching import (
     find_plain_device,
     open_scratch_file_near,
 )
-from gossipcache.client.commands.export.output_leaves import OutputLeaves, SelectedFile
+from gossipcache.client.commands.export.output_leaves import (
+    OutputLeaves,
+    SelectedFile,
+    try_copy_source,
+)
 from gossipcache.client.commands.export.plan import (
     SPACE_MARGIN_BYTES,
     Comparison,
@@ -208,13 +212,14 @@ class OutlineSource:
         competes_for_space = outline.shares_disk and outline.store_bytes + needed_bytes > free_bytes
         has_room = outline.has_room and not competes_for_space
         # Finding the useful pieces reads the output, and matters only in this case.
-        may_assemble_whole = fits and outline.is_whole and not has_room
+        may_assemble_whole = fits and outline.is_whole and not (has_room or outline.is_spread)
         return Comparison(
             has_differing_data=bool(output.lacking),
             fits=fits,
             is_selection=not outline.is_whole,
             selected_fraction=outline.selected_fraction,
             is_inner_file=outline.is_inner_file,
+            is_spread=outline.is_spread,
             is_cached=outline.is_cached,
             cache_shares_disk=outline.shares_disk,
             cache_has_room=has_room,
@@ -362,7 +367,9 @@ class OutlineSource:
         with open_scratch_file_near(OsDisk(), self._path, output.token) as scratch:
             assert isinstance(scratch, OsFile)
             scratch.truncate(outline.result.size)
-            if self._facts.has_files and not outline.is_cached:
+            if outline.is_spread:
+                ranges = _copy_renamed_files(output.lacking, scratch)
+            elif self._facts.has_files and not outline.is_cached:
                 ranges = _copy_present_leaves(outline, output.leaves, output.lacking, scratch)
             else:
                 ranges = list_ranges(output.lacking)
@@ -431,6 +438,13 @@ def _has_useful_pieces(output: ComparedOutput) -> bool:
             break
         saved_count += leaves.read_piece(index) is not None
     return saved_count >= min_count
+
+
+def _copy_renamed_files(files: Iterable[SelectedFile], scratch: DiskFile) -> Iterator[CopyRange]:
+    """Write those of `files` that the output has under other names, and yield the others."""
+    for file in files:
+        if not try_copy_source(file, scratch):
+            yield from list_ranges([file])
 
 
 def _copy_present_leaves(

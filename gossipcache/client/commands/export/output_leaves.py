@@ -20,6 +20,7 @@ from gossipcache.protocol.blob import DIGEST_BYTES
 from gossipcache.protocol.layout import is_padded
 from gossipcache.protocol.listing import FileEntry
 from gossipcache.protocol.outline import Outline
+from gossipcache.system.chunks import CHUNK_BYTES, read_chunks, write_sparse
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.filesystem import DiskFile, decode_path
 
@@ -57,6 +58,7 @@ class OutputLeaves:
     def __init__(self, outline: Outline, files: Iterable[SelectedFile]) -> None:
         self._info = outline.blob
         self._digests = outline.leaf_digests
+        self._has_leaves = not outline.is_spread
         has_listing = outline.is_whole and outline.result.listing_size
         self._header = outline.listing if has_listing else b""
         self.files = sorted(files, key=lambda file: file.blob_offset)
@@ -101,8 +103,10 @@ class OutputLeaves:
 
     def has_content(self, existing: DiskFile, file: SelectedFile) -> bool:
         """Return whether `existing`, which has the right size, is equal to `file`."""
-        is_blob = file.entry.size == self._info.size
-        if not (is_blob or self._is_large(file)):  # It shares its leaves with other files.
+        is_blob = self._has_leaves and file.entry.size == self._info.size
+        if not (
+            is_blob or self._is_large(file.entry.size)
+        ):  # It shares its leaves with other files.
             return hash_range(existing, 0, file.entry.size) == file.entry.digest
         leaves = enumerate(self.list_leaves(file))
         return all(self._has_leaf(existing, position, leaf) for position, leaf in leaves)
@@ -136,21 +140,21 @@ class OutputLeaves:
 
     def _get_fingerprint(self, file: SelectedFile) -> bytes:
         """Return the digest of a small file, or of the middle leaf of a large one."""
-        if not self._is_large(file):
+        if not self._is_large(file.entry.size):
             return file.entry.digest
         middle = file.entry.size // self._info.leaf_size // 2
         return self._get_digest(self.list_leaves(file)[middle])
 
     def _read_fingerprint(self, existing: DiskFile, size: int) -> bytes:
         leaf_size = self._info.leaf_size
-        if not is_padded(size, leaf_size):
+        if not self._is_large(size):
             return hash_range(existing, 0, size)
         middle = size // leaf_size // 2
         return blake3(existing.read_at(middle * leaf_size, leaf_size)).digest()
 
-    def _is_large(self, file: SelectedFile) -> bool:
-        """Return whether `file` starts at a leaf, and zeros pad its last one; see `layout`."""
-        return is_padded(file.entry.size, self._info.leaf_size)
+    def _is_large(self, size: int) -> bool:
+        """Return whether a file starts at a leaf, and zeros pad its last one; see `layout`."""
+        return self._has_leaves and is_padded(size, self._info.leaf_size)
 
     def _has_leaf(self, existing: DiskFile, position: int, leaf: int) -> bool:
         length = self._info.leaf_length(leaf)
@@ -159,6 +163,27 @@ class OutputLeaves:
 
     def _get_digest(self, leaf: int) -> bytes:
         return self._digests[leaf * DIGEST_BYTES : (leaf + 1) * DIGEST_BYTES]
+
+
+def try_copy_source(file: SelectedFile, target: DiskFile) -> bool:
+    """Copy the `source` of a file to its place in `target`, and return whether it was right."""
+    if file.source is None:
+        return False
+    hasher, offset = blake3(), file.start
+    buffer = memoryview(bytearray(min(CHUNK_BYTES, file.entry.size)))
+    with suppress(OSError), closing(_open_source(file.source)) as source:
+        for chunk in read_chunks(source, 0, file.entry.size, buffer):
+            hasher.update(chunk)
+            write_sparse(target.write_at, offset, chunk)
+            offset += len(chunk)
+    if hasher.digest() == file.entry.digest:
+        return True
+    # The download does not write its zeros, so none of our bytes may stay.
+    if not target.punch_hole(file.start, file.entry.size):
+        end = min(offset + len(buffer), file.start + file.entry.size)  # A write may have failed.
+        for start in range(file.start, end, CHUNK_BYTES):
+            target.write_at(start, bytes(min(CHUNK_BYTES, end - start)))
+    return False
 
 
 def _open_source(path: Path) -> DiskFile:

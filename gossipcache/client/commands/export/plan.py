@@ -65,6 +65,7 @@ class Comparison(Struct, frozen=True, kw_only=True):
     selected_fraction: float
     is_inner_file: bool
     """Whether the output is a single file of a directory."""
+    is_spread: bool = False
     is_cached: bool
     cache_shares_disk: bool
     cache_has_room: bool
@@ -96,8 +97,11 @@ def choose_start(request: ExportRequest, facts: Facts) -> Plan:
 
 def choose_source(request: ExportRequest, facts: Facts, found: Comparison) -> Plan:
     """Return any route but `COMPARE`."""
+    if found.is_spread and found.fits:
+        return Plan(Route.ASSEMBLE, "no machine needs to have a complete copy")
     if not found.fits:
-        if found.cache_shares_disk and not (found.is_selection or found.has_tried_fetch):
+        may_link = not (found.is_selection or found.is_spread or found.has_tried_fetch)
+        if found.cache_shares_disk and may_link:
             return Plan(Route.FETCH, "only links to the cached files may fit")
         return Plan(Route.REFUSE, "the files that differ do not fit")
     if found.has_tried_fetch:

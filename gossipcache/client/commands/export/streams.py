@@ -155,7 +155,7 @@ def _iter_content(file: DiskFile, result: FetchResult) -> Iterator[bytes]:
         yield from _iter_range(file, 0, result.size)
         return
     listing = decode_listing(file.read_at(0, result.listing_size))
-    archive = build_tar(listing, result.listing_size, result.leaf_size)
+    archive = build_tar(listing, listing.list_offsets(result.listing_size, result.leaf_size))
     for part in archive.iter_range(0, archive.size):
         if isinstance(part, bytes):
             yield part

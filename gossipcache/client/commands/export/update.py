@@ -116,7 +116,7 @@ class OutputUpdate:
                 pass  # The next comparison finds what has changed.
             case ScratchFileRequired() if not has_outline:
                 # Only the node can tell an inner path from a name, and asking first costs a lookup.
-                self._switch_to_outline("the name is a path inside a directory")
+                self._switch_to_outline("no stored file has the content")
             case NoSpace() if not has_outline and self._facts.origin == "patch":
                 self._switch_to_outline("the patched copy does not fit")
             case _:

@@ -7,7 +7,7 @@ from gossipcache.client.checkouts.cache import look_up_tasks
 from gossipcache.client.commands.folder_listing import Folder, list_folder, probe_holders
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.client.transport.deadline import Deadline
-from gossipcache.errors import EntryNotFound, FolderUnavailable
+from gossipcache.errors import EntryNotFound, FolderUnavailable, IntegrityError, NodeUnreachable
 from gossipcache.model.hints import format_command
 from gossipcache.model.results import ClusterEntry
 from gossipcache.model.units import format_count, format_truncated_list
@@ -41,18 +41,29 @@ def stat_folder(client: ControlClient, folder: Folder, request: StatRequest) -> 
         folder = list_folder(client, folder.task)
         if not folder.entries:
             raise EntryNotFound(f"cannot find {folder.task.display_name}: it was deleted")
-    copies = {entry: probe.count_copies(entry) for entry in folder.files}
+    copies = {
+        entry: _count_spread_copies(client, entry) if entry.is_spread else probe.count_copies(entry)
+        for entry in folder.files
+    }
     result = _describe(folder, copies)
     if result.unavailable:
         raise _make_unavailable_error(result)
     return result
 
 
+def _count_spread_copies(client: ControlClient, entry: ClusterEntry) -> int:
+    """Ask the node, because a listing does not say which holder has which part."""
+    try:
+        return client.send(StatRequest(TaskQuery(entry.name, entry.tag))).fewest_copies or 1
+    except NodeUnreachable, IntegrityError:
+        return 0
+
+
 def check_available(client: ControlClient, entries: Sequence[ClusterEntry]) -> None:
     """Raise `NodeUnreachable` unless each of the listed `entries` has a reachable copy."""
     probe = probe_holders(client, entries)
     for entry in entries:
-        if not probe.count_copies(entry):
+        if entry.is_spread or not probe.count_copies(entry):
             # The listing may predate an announcement. This waits for one, or explains the loss.
             client.send(StatRequest(TaskQuery(entry.name, entry.tag)))
 
@@ -61,6 +72,11 @@ def check_cached(client: ControlClient, folder: Folder) -> None:
     """Raise `EntryNotFound` unless this node has the listed version of every file."""
     digests = look_up_tasks(client, [entry.entry_id for entry in folder.files]).digests
     missing = [entry.name for entry in folder.files if digests.get(entry.entry_id) != entry.digest]
+    for entry in folder.files:
+        if entry.is_spread and entry.name not in missing:  # The store has said so of its head.
+            request = StatRequest(folder.build_query(entry), local=True, holders=False)
+            if not client.send(request).local.complete:
+                missing.append(entry.name)
     if missing:
         raise EntryNotFound(
             f"{folder.task.display_name} is not fully cached on this node, which lacks"

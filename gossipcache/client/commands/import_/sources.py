@@ -20,6 +20,7 @@ from gossipcache.errors import NotPermitted, UsageError, from_os_error
 from gossipcache.model.modes import derive_mask
 from gossipcache.model.units import clamp_mtime
 from gossipcache.requests import ImportRequest
+from gossipcache.system.accelerators import open_nonblocking
 from gossipcache.system.acls import read_acl
 
 READ_CHUNK_BYTES = 1024 * 1024
@@ -66,7 +67,7 @@ class ImportSource(NamedTuple):
 
     def open(self) -> BinaryIO:
         """Open the file for reading, or raise `NotPermitted`."""
-        opener = None if self.is_regular_file else _open_without_waiting
+        opener = None if self.is_regular_file else open_nonblocking
         try:
             return open(self.path, "rb", buffering=0, opener=opener)
         except PermissionError as error:
@@ -95,10 +96,6 @@ class ImportSource(NamedTuple):
                 raise_if_callers(error)
                 error.filename = str(self.path)
                 raise from_os_error(error) from error
-
-
-def _open_without_waiting(path: str, flags: int) -> int:
-    return os.open(path, flags | os.O_NONBLOCK)  # A FIFO would wait for its writer.
 
 
 def choose_name(path: PurePath | None, cid: str | None, *, by_digest: bool) -> str | None:

@@ -6,9 +6,10 @@ from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import GossipcacheError, NoSpace, advise_option
 from gossipcache.model.results import StorageMachine
 from gossipcache.requests import ImportRequest, MachinesRequest
-lazy from gossipcache.client.commands.import_.spread_plan import plan_spread
 
 LINK_ADVICE = "add `link=True` to import large files without copying them"
+SPREAD_FILL_FRACTION = 0.9
+"""Shards do not fill the room to the last byte, and the importing machine has some in transit."""
 
 
 def advise_for_directory(
@@ -35,13 +36,19 @@ def advise_for_file(
     error: NoSpace, client: ControlClient, request: ImportRequest, size: int
 ) -> None:
     """Extend the hint of `error`."""
-    if request.holders:  # It is being spread already.
+    if request.spread:  # It is being spread already.
         return
     advice = []
     if _may_link(client, request):
         advice.append(LINK_ADVICE)
-    if any(size <= item.room_bytes for item in _list_machines(client) if not item.is_local):
-        advice.append("other machines have room, so import its directory with `spread=True`")
+    others = (item for item in _list_machines(client) if not item.is_local)
+    emptiest = max(others, key=lambda item: item.room_bytes, default=None)
+    if emptiest is not None and size <= emptiest.room_bytes:
+        # Spreading this file would not help, because it would have to pass through this machine.
+        advice.append(
+            f"import it on {emptiest.name}, which has room; files that you import with"
+            " `spread=True` take space here only until another machine has them"
+        )
     _add_advice(error, advice)
 
 
@@ -61,12 +68,11 @@ def _would_spread_fit(
 ) -> bool:
     if request.cid is None or all(machine.is_local for machine in machines):
         return False
-    names = {f"{request.cid}/{path}": size for path, size in sizes.items()}
-    try:
-        plan_spread(names, request.tag, request.copies or 1, {}, machines)
-    except GossipcacheError:
-        return False
-    return True
+    # No machine takes more than one copy of each byte.
+    size, copies = sum(sizes.values()), min(request.copies or 1, len(machines))
+    return copies * size <= SPREAD_FILL_FRACTION * sum(
+        min(item.room_bytes, size) for item in machines
+    )
 
 
 def _add_advice(error: NoSpace, advice: list[str]) -> None:

@@ -3,13 +3,14 @@
 import heapq
 import os
 import time
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
 
 from msgspec.structs import replace
 
 from gossipcache.client.commands.import_.space_advice import advise_for_directory
+from gossipcache.client.commands.import_.spread import check_spread_options, send_spread
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.client.transport.caller_errors import convert_os_error
 from gossipcache.errors import (
@@ -43,7 +44,7 @@ from gossipcache.model.ids import check_not_folder_name
 from gossipcache.model.path_filter import PathFilter
 from gossipcache.model.results import ImportResult, Progress, ProgressCallback
 from gossipcache.protocol.blob import LARGE_FILE_BYTES, MAX_SEGMENTS
-from gossipcache.protocol.listing import DirectoryEntry
+from gossipcache.protocol.listing import DirectoryEntry, FileEntry
 from gossipcache.protocol.tree_stream import PASSED, UNCHANGED
 from gossipcache.requests import ImportRequest
 from gossipcache.system.disk import OsDisk, OsFile
@@ -64,13 +65,13 @@ def import_tree(
     on_progress: ProgressCallback | None,
 ) -> ImportResult:
     """Import the directory at `request.path`, and remember the state of its files."""
+    if request.spread and isinstance(request.cid, str) and request.cid.endswith("/"):
+        request = replace(request, cid=request.cid[:-1])  # As when it created a folder.
     assert request.path is not None
     check_not_folder_name(str(request.cid))  # The node would refuse it only after the upload.
     root = request.path
-    cache_file = StatCacheFile(client.home, "import", root)
-    cache = cache_file.load()
-    if request.checksum or not cache.has_checked_writers:
-        cache = StatCache()
+    if request.spread:
+        check_spread_options(request)
     started_ns = time.time_ns()
     tree, is_guarded = ScannedTree(), False
     try:
@@ -87,7 +88,11 @@ def import_tree(
         is_guarded = request.replace and is_unconditional and _is_empty(tree)
         if is_guarded:
             request = replace(request, replace=False)
-        result, mapped = _send_with_fallbacks(client, request, tree, cache, on_progress)
+        if request.spread and tree.draft_listing.content_size:
+            result = send_spread(client, request, tree, started_ns, on_progress)
+        else:  # Without data, there is nothing to spread.
+            request = replace(request, spread=False)
+            result = _send_plain(client, request, tree, started_ns, on_progress)
     except Conflict as error:
         if not is_guarded:
             raise
@@ -98,10 +103,12 @@ def import_tree(
         advice = "to publish it anyway, give the name's current digest with `if_digest=...`"
         raise advise_option(refusal, f"{refusal.hint}; {advice}") from error
     except SourceChanged as error:
-        exclusions = format_exclusions(_find_changed(tree, tree.entries))
+        exclusions = format_exclusions(_find_changed(tree.entries.values()))
         advise_option(error, f"{error.hint}, or add {exclusions}")
         raise
     except NoSpace as error:
+        if request.spread:
+            raise
         sizes = {decode_path(entry.path): entry.size for entry in tree.draft_listing.files()}
         linkable_bytes = sum(sizes[decode_path(path)] for path in _choose_large_files(tree))
         advise_for_directory(error, client, request, sizes, linkable_bytes)
@@ -111,39 +118,78 @@ def import_tree(
         raise
     except OSError as error:
         raise convert_os_error(error) from error
-    files = {
-        path: CachedFile(FileStamp.from_stat(found.file_stat))
-        for path, found in tree.entries.items()
-        if found.file_stat.kind == "file"
-        and is_settled(found.file_stat, started_ns)
-        and path not in mapped
-    }
-    base = f"{result.entry_id}/{result.digest}".encode()
-    cache_file.save(StatCache(files, base, has_checked_writers=True))
-    if request.link and result.method != "link":
-        result = replace(result, copied_bytes=result.size)
     warnings = (*result.warnings, *tree.iter_warnings())
     if _has_lfs_objects(tree):
         warnings += (LFS_WARNING,)
     return replace(result, skipped=tuple(tree.skipped), warnings=warnings)
 
 
+def _send_plain(
+    client: ControlClient,
+    request: ImportRequest,
+    tree: ScannedTree,
+    started_ns: int,
+    on_progress: ProgressCallback | None,
+) -> ImportResult:
+    """Import a directory as one blob. Its scan began at the Unix time `started_ns`."""
+    assert request.path is not None
+    cache_file = StatCacheFile(client.home, "import", request.path)
+    result, mapped = _send_with_fallbacks(client, request, tree, cache_file, on_progress)
+    files = (
+        (path, CachedFile(FileStamp.from_stat(found.file_stat)))
+        for path, found in tree.entries.items()
+        if found.file_stat.kind == "file"
+        and is_settled(found.file_stat, started_ns)
+        and path not in mapped
+    )
+    base = f"{result.entry_id}/{result.digest}".encode()
+    cache_file.save_packed(StatCache(base=base, has_checked_writers=True), files)
+    if request.link and result.method != "link":
+        result = replace(result, copied_bytes=result.size)
+    return result
+
+
+@dataclass(frozen=True)
+class _Base:
+    """The previous import of a directory.
+
+    Attributes:
+        name: See `ImportRequest.base`.
+        marks: For each entry of the scan, `UNCHANGED` or no bytes. Empty without a base.
+    """
+
+    name: str = ""
+    marks: Sequence[bytes] = ()
+
+
+def _compare_with_base(tree: ScannedTree, cache_file: StatCacheFile) -> _Base:
+    cache, files = cache_file.load_packed()
+    if not cache.has_checked_writers:
+        return _Base()
+    marks = [
+        UNCHANGED if find_unchanged(files, found.entry.path, found.file_stat) else b""
+        for found in tree.entries.values()
+    ]
+    return _Base(cache.base.decode(), marks)
+
+
 def _send_with_fallbacks(
     client: ControlClient,
     request: ImportRequest,
     tree: ScannedTree,
-    cache: StatCache,
+    cache_file: StatCacheFile,
     on_progress: ProgressCallback | None,
 ) -> tuple[ImportResult, set[bytes]]:
     """Call `_send_tree`, and do without each shortcut that the node refuses."""
+    base = _Base() if request.checksum else _compare_with_base(tree, cache_file)
     large_paths = _choose_large_files(tree)
     while True:
         try:
-            return _send_tree(client, request, tree, cache, large_paths, on_progress)
+            return _send_tree(client, request, tree, base, large_paths, on_progress)
         except BaseUnusable:
-            if not cache.base:
+            if not base.name:
                 raise
-            cache = StatCache()
+            base = _Base()
         except LinkRefused:  # The node belongs to another user, or is short of descriptors.
             if not large_paths:
                 raise
@@ -159,15 +205,14 @@ def _is_empty(tree: ScannedTree) -> bool:
     return all(isinstance(found.entry, DirectoryEntry) for found in tree.entries.values())
 
 
-def _find_changed(tree: ScannedTree, paths: Iterable[bytes]) -> list[bytes]:
-    """Return those of `paths` that have changed since the scan."""
+def _find_changed(entries: Iterable[ScannedEntry]) -> list[bytes]:
+    """Return the paths of those `entries` that have changed since the scan."""
     disk, changed = OsDisk(), []
-    for path in paths:
-        found = tree.entries[path]
+    for found in entries:
         old, new = found.file_stat, disk.stat(found.path)
         # We ignore the ctime, because our own link changes it.
         if new is None or (new.size, new.mtime_ns) != (old.size, old.mtime_ns):
-            changed.append(path)
+            changed.append(found.entry.path)
     return changed
 
 
@@ -175,17 +220,20 @@ def _send_tree(
     client: ControlClient,
     request: ImportRequest,
     tree: ScannedTree,
-    cache: StatCache,
+    base: _Base,
     large_paths: list[bytes],
     on_progress: ProgressCallback | None,
 ) -> tuple[ImportResult, set[bytes]]:
     """Return the result, and the files that may change after the read without a new stamp."""
-    disk, marks, mapped = OsDisk(), {}, set[bytes]()
-    for path, found in tree.entries.items():
-        if find_unchanged(cache.files, path, found.file_stat) is not None:
-            marks[path] = UNCHANGED
-    total_bytes = sum(entry.size for entry in tree.draft_listing.files() if entry.path not in marks)
-    passed = [path for path in large_paths if path not in marks]
+    disk, mapped = OsDisk(), set[bytes]()
+    marks = list(base.marks) or [b""] * len(tree.entries)
+    total_bytes, passed, large = 0, [], set(large_paths)
+    for position, entry in enumerate(tree.draft_listing.entries):
+        if isinstance(entry, FileEntry) and not marks[position]:
+            total_bytes += entry.size
+            if entry.path in large:
+                marks[position] = PASSED
+                passed.append(tree.entries[entry.path])
 
     def look_for_writer(found: ScannedEntry, file: DiskFile) -> None:
         if may_have_mapped_writer(file, found.file_stat):
@@ -194,15 +242,13 @@ def _send_tree(
     def serialize() -> Iterator[Buffer]:
         yield from serialize_tree(disk, tree, marks, look_for_writer)
         # The node notices only the changes that follow its first look at a descriptor.
-        changed = _find_changed(tree, passed)
+        changed = _find_changed(passed)
         if changed:
             raise make_source_changed_error(tree.entries[changed[0]].path)
 
     with ExitStack() as stack:
         fds = []
-        for path in passed:
-            marks[path] = PASSED
-            found = tree.entries[path]
+        for found in passed:
             file = open_source_file(disk, found.path, found.file_stat)
             assert isinstance(file, OsFile)
             fds.append(stack.enter_context(closing(file)).fileno())
@@ -210,7 +256,7 @@ def _send_tree(
         request = replace(
             request,
             is_tree=True,
-            base=cache.base.decode(),
+            base=base.name,
         )
         parts = stack.enter_context(closing(_read_ahead(serialize())))
         if on_progress is None:

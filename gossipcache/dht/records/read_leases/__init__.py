@@ -34,6 +34,7 @@ What could break it
 - *Clocks disagree.* Only durations are compared, and the holder gives up a tenth of the lease.
 - *A recall overtakes a grant.* It also voids the request in flight.
 - *Two processes have one key.* Only the process that has asked can confirm a recall.
+- *A node stops, and returns its leases.* It first ends them, and never asks for another.
 - *A name expires, which is no write.* A lease vouches only for names that outlive it by the clock
   of every grantor.
 

@@ -12,12 +12,14 @@ from cachetools import FIFOCache, TTLCache
 
 from gossipcache.errors import Busy, GossipcacheError
 from gossipcache.model.ids import NodeId, list_parent_names
-from gossipcache.net.interface import RpcTransport
+from gossipcache.net.interface import Peer, RpcTransport
 from gossipcache.protocol.messages.read_leases import (
     NONCE_BYTES,
     READ_LEASE_S,
     RecallLeaseRequest,
     RecallLeaseResponse,
+    ReturnLeasesRequest,
+    ReturnLeasesResponse,
 )
 from gossipcache.system.concurrency import for_each_concurrent
 from gossipcache.system.metrics import Metrics
@@ -69,6 +71,7 @@ class LeaseGrantor:
         self.forgotten_until = -inf
         """When the grants of an earlier process expire, which nobody can recall."""
         self._bound_until = -inf
+        rpc.register_handler(ReturnLeasesRequest, self._handle_return)
 
     def __len__(self) -> int:
         return len(self._by_expiry)
@@ -172,6 +175,15 @@ class LeaseGrantor:
             await self._rpc.request(lessee.node, request, RecallLeaseResponse, inf)
             return True
         return False
+
+    async def _handle_return(
+        self, peer: Peer, message: ReturnLeasesRequest
+    ) -> ReturnLeasesResponse:
+        lessee = Lessee(peer.node_id, message.process)
+        for grant in list(self._by_expiry):
+            if grant.lessee == lessee:
+                self._remove(grant)
+        return ReturnLeasesResponse()
 
     def purge(self) -> None:
         """Forget the grants that have not been renewed for `EXPIRED_GRANT_TTL_S`."""

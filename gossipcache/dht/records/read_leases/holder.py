@@ -2,8 +2,9 @@
 
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import cached_property
 from math import inf
 
 import trio
@@ -22,14 +23,27 @@ from gossipcache.protocol.messages.read_leases import (
     ReadLeaseResponse,
     RecallLeaseRequest,
     RecallLeaseResponse,
+    ReturnLeasesRequest,
+    ReturnLeasesResponse,
 )
 from gossipcache.system.concurrency import BackgroundTasks, for_each_concurrent
 from gossipcache.system.env import Env
 
 USABLE_S = 0.9 * READ_LEASE_S
 """How long we use a lease. The rest allows for a clock that runs slower than a grantor's."""
+STRAGGLER_WAIT_S = 0.45 * USABLE_S
+"""How long a request waits for all schedulers, although enough have granted.
+
+A change of grantors voids the kept reads, so we wait for nearly the half lease that a renewal has.
+"""
+ABSENTEE_WAIT_S = 0.2 * USABLE_S
+"""The same for a scheduler that has also missed the last renewal. A longer one would leave gaps."""
+RETURN_TIMEOUT_S = 0.25
+"""A node that stops needs most of its time to announce that it leaves."""
 MIN_READS = 8
 """How many reads within `READ_LEASE_S` are worth a request. One command makes fewer."""
+MAX_RENEWALS = 8
+"""After this many renewals below a subtree within `READ_LEASE_S`, it gets a lease of its own."""
 RETRY_PAUSE_S = 2 * READ_LEASE_S
 OLD_SCHEDULER_PAUSE_S = 60.0
 """How long we leave out a scheduler that does not know the request."""
@@ -69,11 +83,16 @@ class LeaseHolder:
         """The hash of each task's manifest, or None if it has none."""
         self._requests: dict[str, trio.CancelScope] = {}
         self._read_counts: Counter[str] = Counter()
+        self._renewal_counts: Counter[str] = Counter()
+        """How many leases below each subtree were renewed."""
         self._counts_expire_at = -inf
         self._paused_subtrees = TTLCache[str, None](MAX_LEASES, RETRY_PAUSE_S, trio.current_time)
         self._old_schedulers = TTLCache[NodeId, None](
             MAX_LEASES, OLD_SCHEDULER_PAUSE_S, trio.current_time
         )
+        self._granted_until = -inf
+        """When the last grant that we may have got expires, on Trio's clock."""
+        self._has_returned_leases = False
         self.rpc.register_handler(RecallLeaseRequest, self._handle_recall)
 
     @cached_property
@@ -120,45 +139,58 @@ class LeaseHolder:
         """Count a read that a lease on any of `subtrees`, narrowest first, would have covered.
 
         The narrowest subtree that is read often gets a lease, because fewer writes disturb it.
+        Many such leases give way to one on their parent, because each of them costs renewals.
         """
         now = self.env.boot_time()
         if now >= self._counts_expire_at:
             self._read_counts.clear()
+            self._renewal_counts.clear()
             self._counts_expire_at = now + READ_LEASE_S
-        for subtree in subtrees:
+        for at, subtree in reversed(list(enumerate(subtrees))):
             if subtree in self._requests:
                 return
             lease = self._find_in_force(subtree, now)
             if lease is not None:
                 self._read_counts[subtree] += 1
-                if lease.expires_at - now < USABLE_S / 2:
-                    self._request_if_worthwhile(subtree)
+                is_due = lease.expires_at - now < USABLE_S / 2
+                if is_due and self._request_if_worthwhile(subtree):
+                    self._count_renewal(parents=subtrees[at + 1 :])
                 return
         for subtree in subtrees:
             self._read_counts[subtree] += 1
             if self._request_if_worthwhile(subtree):
                 return
 
+    def _count_renewal(self, parents: Sequence[str]) -> None:
+        for parent in parents:
+            self._renewal_counts[parent] += 1
+            if self._renewal_counts[parent] >= MAX_RENEWALS and self._try_request(parent):
+                self._renewal_counts.clear()  # The wider parents have counted the same renewals.
+                return
+
     def _request_if_worthwhile(self, subtree: str) -> bool:
-        if self._read_counts[subtree] < MIN_READS or subtree in self._paused_subtrees:
+        count = self._read_counts[subtree]
+        # With fewer reads than schedulers, a lease would cost more requests than it saves.
+        if count < MIN_READS or count < len(self.list_schedulers()):
             return False
-        schedulers = self.list_schedulers()
-        if self._read_counts[subtree] < len(schedulers):
-            return False  # A lease would cost more requests than it saves.
+        return self._try_request(subtree)
+
+    def _try_request(self, subtree: str) -> bool:
+        if subtree in self._paused_subtrees or self._has_returned_leases:
+            return False
         del self._read_counts[subtree]
+        schedulers = self.list_schedulers()
         self.background.start_soon("a request for a lease", self._request, subtree, schedulers)
         self._requests[subtree] = trio.CancelScope()
+        self._granted_until = trio.current_time() + USABLE_S + READ_LEASE_S
         return True
 
     async def _request(self, subtree: str, schedulers: Sequence[NodeId]) -> None:
         grants: dict[NodeId, ReadLeaseResponse] = {}
-        request = ReadLeaseRequest(folder=subtree, process=self._process)
-        asked = [node for node in schedulers if node not in self._old_schedulers]
         expires_at = self.env.boot_time() + USABLE_S
         try:
             with self._requests[subtree] as scope:
-                scope.deadline = trio.current_time() + USABLE_S
-                await for_each_concurrent(asked, partial(self._ask_for_grant, request, grants))
+                grants = await self._collect_grants(subtree, schedulers)
         finally:
             del self._requests[subtree]
         if scope.cancel_called or not _are_grants_sufficient(grants):
@@ -166,15 +198,31 @@ class LeaseHolder:
         else:
             self._install(subtree, grants, expires_at)
 
-    async def _ask_for_grant(
-        self, request: ReadLeaseRequest, grants: dict[NodeId, ReadLeaseResponse], node: NodeId
-    ) -> None:
-        try:
-            grants[node] = await self.rpc.request(node, request, ReadLeaseResponse, inf)
-        except ProtocolError:
-            self._old_schedulers[node] = None
-        except GossipcacheError:
-            pass  # The others may be enough.
+    async def _collect_grants(
+        self, subtree: str, schedulers: Sequence[NodeId]
+    ) -> dict[NodeId, ReadLeaseResponse]:
+        grants: dict[NodeId, ReadLeaseResponse] = {}
+        request = ReadLeaseRequest(folder=subtree, process=self._process)
+        asked = [node for node in schedulers if node not in self._old_schedulers]
+        lease = self._find_in_force(subtree, self.env.boot_time())
+        expected = asked if lease is None else list(lease.grant_ids)
+        sent_at = trio.current_time()
+
+        async def ask(node: NodeId) -> None:
+            try:
+                grants[node] = await self.rpc.request(node, request, ReadLeaseResponse, inf)
+            except ProtocolError:
+                self._old_schedulers[node] = None
+            except GossipcacheError:
+                pass  # The others may be enough.
+            if _are_grants_sufficient(grants):
+                has_all_expected = all(grantor in grants for grantor in expected)
+                wait_s = ABSENTEE_WAIT_S if has_all_expected else STRAGGLER_WAIT_S
+                wait.deadline = sent_at + wait_s
+
+        with trio.move_on_after(USABLE_S) as wait:
+            await for_each_concurrent(asked, ask)
+        return grants
 
     def _install(
         self, subtree: str, grants: Mapping[NodeId, ReadLeaseResponse], expires_at: float
@@ -196,6 +244,24 @@ class LeaseHolder:
             lease.expires_at = -inf
         return lease
 
+    async def return_leases(self) -> None:
+        """Stop using leases for good, and tell the schedulers, so that no write waits for us."""
+        self._has_returned_leases = True
+        for scope in self._requests.values():
+            scope.cancel()
+        for subtree in list(self._leases):
+            self._end_lease(subtree)
+        if trio.current_time() >= self._granted_until:
+            return
+        request = ReturnLeasesRequest(process=self._process)
+
+        async def tell(node: NodeId) -> None:
+            with suppress(GossipcacheError):  # Its grants then expire.
+                await self.rpc.request(node, request, ReturnLeasesResponse, inf)
+
+        with trio.move_on_after(RETURN_TIMEOUT_S):
+            await for_each_concurrent(self.list_schedulers(), tell)
+
     async def _handle_recall(self, _peer: Peer, message: RecallLeaseRequest) -> RecallLeaseResponse:
         if message.process != self._process:
             raise NotPermitted("cannot return the lease: another process has it")
@@ -209,6 +275,7 @@ class LeaseHolder:
 def _are_grants_sufficient(grants: Mapping[NodeId, ReadLeaseResponse]) -> bool:
     """Return whether the grants are for one ring, and include a quorum of each replica set."""
     rings = [grant.ring for grant in grants.values()]
-    if not rings or any(ring != rings[0] for ring in rings):
+    # This runs after each answer, so only the last ones should get as far as comparing the rings.
+    if not rings or not has_quorums(rings[0].as_previous, grants):
         return False
-    return has_quorums(rings[0].as_previous, grants)
+    return all(ring == rings[0] for ring in rings)

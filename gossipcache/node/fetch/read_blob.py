@@ -2,11 +2,12 @@
 
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import AsyncExitStack
+from functools import partial
 
 import trio
 
 from gossipcache.errors import NoSpace
-from gossipcache.node.commands.blob_sources import (
+from gossipcache.node.fetch.blob_sources import (
     READAHEAD_BYTES,
     BlobRead,
     BlobSource,
@@ -28,6 +29,7 @@ class BufferedBlobReader:
 
     If the store has no room for what is read, or `BypassPolicy` says so, the reader *bypasses* it.
     A small file of a directory is then fetched by itself, and anything else changes the `source`.
+    Unless it is an export, it also does so once a write has displaced it; see `OpenReads`.
 
     Args:
         linger_s: See `DownloadManager.join`.
@@ -58,6 +60,11 @@ class BufferedBlobReader:
         stored = self._read.store.catalog.find_blob(self._read.blob_id)
         return self.source.is_in_store and stored is not None and not stored.unreserved_bytes
 
+    @property
+    def has_lacked_room(self) -> bool:
+        """Whether the blob was evicted or refused, and has not earned its place since."""
+        return self._read.policy.history.find_cost(self._read.blob_id) is not None
+
     def open_inline(self, data: bytes) -> None:
         """Serve the blob from its verified content, instead of calling `open`."""
         self.source = InlineSource(self._read, data)
@@ -72,10 +79,13 @@ class BufferedBlobReader:
         read = self._read
         stack.push_async_exit(self._source_stack)
         stack.callback(read.cache.release_buffer, read)
+        open_reads = read.fetcher.downloads.open_reads
+        await open_reads.wait_until_unblocked(read.blob_id)
         if bypass_store or await self._should_bypass_at_once(fetch_all=fetch_all):
             download = (await self._bypass_store()).download
         else:
-            opened = await self._source_stack.enter_async_context(
+            protection = await self._source_stack.enter_async_context(AsyncExitStack())
+            opened = await protection.enter_async_context(
                 read.fetcher.open_blob(
                     read.reference,
                     Priority.CACHE,
@@ -84,12 +94,18 @@ class BufferedBlobReader:
                     fetch_all=fetch_all,
                     linger_s=self._linger_s,
                     outlasts_outage=read.is_export,
+                    gives_way=not read.is_export,
                 )
             )
-            self.source = StoredSource(read) if opened is None else DownloadingSource(read, opened)
-            self._source_stack.push_async_callback(self.source.aclose)
+            source = StoredSource(read) if opened is None else DownloadingSource(read, opened)
+            self.source = source
+            self._source_stack.push_async_callback(source.aclose)
             if opened is None:
-                await self.source.open()
+                await source.open()
+            if not read.is_export:
+                give_way = partial(source.give_way, protection)
+                protection.enter_context(open_reads.register(read.blob_id, give_way))
+            if opened is None:
                 return
             download = opened
         # Until our caller sees this version, another can still take its place. But a longer wait
@@ -120,6 +136,14 @@ class BufferedBlobReader:
             self.source.want_range(file, file)
         return True
 
+    async def should_bypass_files(self, files: Sequence[TaskByteRange], *, fetch_all: bool) -> bool:
+        """Return whether to pass missing files to `fetch_members`. This needs no `open`."""
+        read = self._read
+        pieces = {at for file in files for at in read.find_pieces(file.offset, file.end)}
+        largest_bytes = max(file.size for file in files)
+        wanted_bytes = read.manifest.size if fetch_all else len(pieces) * read.manifest.piece_size
+        return await read.should_bypass(wanted_bytes, largest_bytes)
+
     async def try_store(self) -> bool:
         """Download the rest of the blob into the store, and return whether there was room."""
         try:
@@ -127,6 +151,10 @@ class BufferedBlobReader:
         except NoSpace:
             await self._bypass_store()
             return False
+
+    def is_small(self, file: TaskByteRange) -> bool:
+        """Return whether `fetch_members` takes a file."""
+        return is_small_member(file, self._read.manifest)
 
     async def fetch_members(self, members: Sequence[TaskByteRange]) -> list[bytes] | None:
         """Get small files of a directory past the store, or None if `iter_range` must read them."""
@@ -172,7 +200,7 @@ class BufferedBlobReader:
 
     async def _prepare_bypass(self, part: TaskByteRange, file: TaskByteRange | None) -> None:
         """Buffer all of `file` if it is small, and otherwise download past the store."""
-        if file is not None and is_small_member(file, self._read.manifest):
+        if file is not None and self.is_small(file):
             key = self._read.blob_id, file.offset
             data = self.cache.members.get(key)
             if data is None and (contents := await self.fetch_members([file])):

@@ -13,8 +13,8 @@ from typing import NamedTuple, override
 from gossipcache.errors import Conflict, NodeUnreachable, NoSpace
 from gossipcache.model.results import StoredLocation
 from gossipcache.model.timeouts import LOCATION_LIFETIME_S
-from gossipcache.node.commands.read_cache import ReadCache
 from gossipcache.node.fetch.fetcher import Fetcher
+from gossipcache.node.fetch.read_cache import ReadCache
 from gossipcache.node.progress import ProgressTracker
 from gossipcache.node.space.bypass_policy import Miss
 from gossipcache.protocol.bitmap import range_to_bitmap
@@ -244,12 +244,62 @@ class _StoredFile:
 
 
 class StoredSource(BlobSource):
-    """A blob that is complete in the store. The caller protects it until `aclose`."""
+    """A blob that is complete in the store. The caller protects it until `aclose` or `give_way`."""
 
     def __init__(self, read: BlobRead) -> None:
         super().__init__(read)
         self._file = _StoredFile(read.store, read.manifest.blob, read.cache.trees.get(read.blob_id))
         self._first_block: Block | None = None
+        self._is_displaced = False
+        self._access_count = 0
+        """The number of workers that are reading the blob for us."""
+
+    @property
+    @override
+    def is_cached(self) -> bool:
+        return not self._is_displaced
+
+    async def give_way(self, protection: AsyncExitStack) -> None:
+        """Close `protection`, and from now on behave as if the store had no room for the blob.
+
+        The evictor calls this, because a reader whose client is slow may not run for a long time.
+        """
+        self._is_displaced = True
+        await protection.aclose()
+        if not self._access_count:
+            self._file.close()  # The blob still exists, so this frees no blocks and is quick.
+
+    def _check_not_displaced(self) -> None:
+        if self._is_displaced:
+            raise _make_displaced_error()
+
+    async def _access[R](self, work: Callable[[], R]) -> R:
+        """Run `work` in a worker, and keep the blob until it is done. Raises `NoSpace`."""
+        self._check_not_displaced()
+        with self._read.store.catalog.protect(self._read.blob_id):
+            self._access_count += 1
+            try:
+                return await self._read.env.workers.run(work)
+            finally:
+                self._access_count -= 1
+                if self._is_displaced and not self._access_count:
+                    self._file.close()
+
+    @override
+    async def should_bypass(self, parts: Sequence[TaskByteRange], file_bytes: int) -> bool:
+        return self._is_displaced
+
+    @override
+    async def try_store(self) -> bool:
+        self._check_not_displaced()
+        return True
+
+    @override
+    async def read_members(self, members: Sequence[TaskByteRange]) -> list[bytes | None]:
+        if self._is_displaced:
+            return [None] * len(members)
+        read = self._read
+        return await self._access(partial(read.store.reader.read_members, read.blob_id, members))
 
     async def open(self) -> None:
         """Check that the blob can be opened, unless an earlier read has just done that."""
@@ -274,6 +324,9 @@ class StoredSource(BlobSource):
 
     @override
     async def locate(self, part: TaskByteRange) -> StoredLocation:
+        if self._is_displaced:
+            name = self._read.manifest.display_name
+            raise Conflict(f"cannot locate {name}: it is being evicted", "read its content")
         self._read.fetcher.reconciler.mark_in_use(self._read.blob_id, LOCATION_LIFETIME_S)
         return await self._read_once(partial(self._file.locate, part))
 
@@ -282,7 +335,7 @@ class StoredSource(BlobSource):
         read, leaf_size = self._read, self._read.manifest.leaf_size
         if part.size >= min(leaf_size, read.manifest.size):
             leaves = read.reserve_leaves(start, stop)
-            data = await read.env.workers.run(partial(self._read_leaves, leaves))
+            data = await self._access(partial(self._read_leaves, leaves))
             return Block(leaves.start * leaf_size, data)
         # We verify whole leaves, so a smaller read leaves data over that the next one may want.
         leaf = start // leaf_size
@@ -309,7 +362,7 @@ class StoredSource(BlobSource):
             with closing(self._file):
                 return read()
 
-        return await self._read.env.workers.run(read_and_close)
+        return await self._access(read_and_close)
 
     def _read_leaves(self, leaves: range) -> bytes:
         return self._file.read_leaves(leaves)
@@ -327,7 +380,12 @@ class DownloadingSource(StoredSource):
     @property
     @override
     def is_cached(self) -> bool:
-        return self._download.has_all_pieces
+        return self._download.has_all_pieces and not self._is_displaced
+
+    @override
+    async def give_way(self, protection: AsyncExitStack) -> None:
+        self._download.notify_finished(_make_displaced_error())
+        await super().give_way(protection)
 
     @override
     async def read_block(self, part: TaskByteRange, start: int) -> Block:
@@ -337,7 +395,7 @@ class DownloadingSource(StoredSource):
 
     @override
     def has_range(self, part: TaskByteRange) -> bool:
-        return self.is_cached or not self._find_missing([part])
+        return self.is_cached or not (self._is_displaced or self._find_missing([part]))
 
     @override
     def want_range(self, part: TaskByteRange, file: TaskByteRange | None) -> None:
@@ -358,6 +416,8 @@ class DownloadingSource(StoredSource):
 
     @override
     async def should_bypass(self, parts: Sequence[TaskByteRange], file_bytes: int) -> bool:
+        if self._is_displaced:
+            return True
         new_pieces = self._find_missing(parts) & ~self._download.wanted_pieces
         if not new_pieces:
             return False
@@ -368,7 +428,7 @@ class DownloadingSource(StoredSource):
     async def try_store(self) -> bool:
         self._download.fetch_remaining()
         await self._download.wait_written()
-        return True
+        return await super().try_store()
 
     @override
     async def wait_for_tree(self) -> DigestTree:
@@ -471,3 +531,7 @@ class BypassingSource(BlobSource):
     @override
     async def wait_for_traffic(self) -> DownloadTraffic:
         return self._read.tracker
+
+
+def _make_displaced_error() -> NoSpace:
+    return NoSpace("cannot keep what is being read: a write needs its space")

@@ -1,1 +1,0 @@
-"""The client side of `import --spread`. Start with `command`."""

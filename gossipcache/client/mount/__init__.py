@@ -1,0 +1,1 @@
+"""Show a snapshot as a read-only directory, through FUSE. Start with `session`."""
