@@ -44,6 +44,14 @@ SPREAD_MUTANTS = (
         scenarios=("spread-import-abandoned",),
     ),
     Mutant(
+        name="interrupted-shard-held",
+        breaks="for a minute after Ctrl-C, gc cannot free the shard that was being written",
+        module="gossipcache.node.references.reconciler",
+        old="0.0 if is_shard(signed.manifest.cid) else PENDING_TTL_S",
+        new="PENDING_TTL_S",
+        scenarios=("spread-import-collected",),
+    ),
+    Mutant(
         name="read-shards-swept",
         breaks="two replaces remove a spread directory from under its reader",
         module="gossipcache.node.spread.sweeper",

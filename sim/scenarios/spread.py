@@ -42,6 +42,7 @@ from sim.scenarios.helpers.images import skip_grace_period
 TRIALS_PER_COMMAND = 10
 """Each seed tries so many of the steps of a command, one from each tenth of them."""
 ARRIVAL_S = 2.0
+SHARD_WRITE_S = 0.01
 PAUSE_S = PENDING_TTL_S + 30.0
 RECOVERY_S = 20.0
 SWEEP_TIMEOUT_S = 60.0
@@ -217,23 +218,42 @@ async def spread_import_killed(ctx: ScenarioContext) -> None:
     await check_freed(cluster)
 
 
+async def _cancel_import(
+    cluster: SimCluster, node: SimNode, name: TaskQuery, delay_s: float = 0.0
+) -> None:
+    """Start an import, and cancel it `delay_s` after it has stored some of its shards."""
+    files = draw_files(cluster, 16)
+    stop_count = cluster.streams.get("scenario").randrange(4, len(files) - 4)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(spread, node, name, files)
+        await cluster.wait_for(
+            "some shards", lambda: count_hidden_entries(cluster) > stop_count, 60.0, 0.001
+        )
+        await trio.sleep(delay_s)
+        nursery.cancel_scope.cancel()
+
+
+@scenario("spread-import-collected", nodes=2, light=True)
+async def spread_import_collected(ctx: ScenarioContext) -> None:
+    """Cancel an import at any point of a shard's write; `gc` frees every shard within seconds."""
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes)
+    for trial in range(TRIALS_PER_COMMAND):
+        name, delay_s = TaskQuery(f"set-{trial}"), SHARD_WRITE_S * trial / TRIALS_PER_COMMAND
+        await cluster.run_on_node(
+            "n0", partial(_cancel_import, cluster, name=name, delay_s=delay_s)
+        )
+        await trio.sleep(ARRIVAL_S)
+        await collect_garbage(cluster, "n1")
+        await check_freed(cluster)
+
+
 @scenario("spread-import-abandoned", nodes=2, light=True, limit_s=3 * RESUME_PERIOD_S)
 async def spread_import_abandoned(ctx: ScenarioContext) -> None:
     """Cancel an import; its shards stay for the next attempt, and go if there is none."""
-    cluster, rng = ctx.cluster, ctx.cluster.streams.get("scenario")
+    cluster = ctx.cluster
     await cluster.start_cluster(ctx.nodes)
-    files = draw_files(cluster, 16)
-    stop_count = rng.randrange(4, len(files) - 4)
-
-    async def start_and_cancel(node: SimNode) -> None:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(spread, node, TaskQuery("set"), files)
-            await cluster.wait_for(
-                "some shards", lambda: count_hidden_entries(cluster) > stop_count, 60.0, 0.001
-            )
-            nursery.cancel_scope.cancel()
-
-    await cluster.run_on_node("n0", start_and_cancel)
+    await cluster.run_on_node("n0", partial(_cancel_import, cluster, name=TaskQuery("set")))
     await trio.sleep(RESUME_PERIOD_S / 2)
     if count_hidden_entries(cluster) < 2:
         cluster.report_violation("the shards of an interrupted import have not stayed")
