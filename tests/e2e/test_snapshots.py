@@ -247,8 +247,16 @@ def test_deletion_frees_the_space_and_ends_the_reads(pair, files):
         assert dict(snapshot) == files
         pair[0].delete("data")
         wait_until_empty(pair)
-        with pytest.raises(EntryNotFound):
-            snapshot["part-0/0000"]
+
+        def is_gone():
+            try:
+                assert snapshot["part-0/0000"] == files["part-0/0000"]
+            except EntryNotFound:
+                return True
+            return False
+
+        # A store counts the space as free just before it removes the files.
+        wait_until(is_gone, "the read fails", timeout_s=10)
 
 
 def test_table_goes_when_its_process_is_killed(pair, files):
