@@ -33,8 +33,9 @@ def gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[GatewayClient]
     umask = os.umask(0o022)
     try:
         with cluster(1, {"gateway.listen": "127.0.0.1:0"}) as (node,):
-            node.import_file(root, "team/data")
-            node.import_file(root / "private", "team/single")
+            for bucket, spread in (("team", False), ("spread", True)):
+                node.import_file(root, f"{bucket}/data", spread=spread)
+                node.import_file(root / "private", f"{bucket}/single", spread=spread)
             yield GatewayClient(node)
     finally:
         os.umask(umask)
@@ -46,13 +47,13 @@ def export_mode(gateway: GatewayClient, name: str, output: Path) -> int:
 
 
 @on_each_source
-@pytest.mark.both_kinds
+@pytest.mark.parametrize("bucket", ["team", "spread"])
 def test_copy_object_keeps_mode(
-    gateway: GatewayClient, tmp_path: Path, source: str, mode: int
+    gateway: GatewayClient, tmp_path: Path, bucket: str, source: str, mode: int
 ) -> None:
-    headers = {"x-amz-copy-source": f"team/{source}", "x-amz-checksum-algorithm": "SHA256"}
-    assert gateway("PUT", f"/s3/s3copy/{source}", None, headers).status == 200
-    assert export_mode(gateway, f"s3copy/{source}", tmp_path / "copy") == mode
+    headers = {"x-amz-copy-source": f"{bucket}/{source}", "x-amz-checksum-algorithm": "SHA256"}
+    assert gateway("PUT", f"/s3/s3copy/{bucket}/{source}", None, headers).status == 200
+    assert export_mode(gateway, f"s3copy/{bucket}/{source}", tmp_path / "copy") == mode
 
 
 @on_each_source

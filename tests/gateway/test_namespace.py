@@ -56,12 +56,15 @@ def test_file_is_readable_through_every_interface(gateways: Gateways, writer: st
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("directory")
 @pytest.mark.parametrize("frontend", ["cache", "s3"])
 @pytest.mark.both_kinds
-def test_get_serves_file_inside_directory(gateways: Gateways, frontend: str) -> None:
-    _, two = gateways
-    base = f"/{frontend}/trees/model"
+def test_get_serves_file_inside_directory(
+    gateways: Gateways, directory: Path, directory_kind: str, frontend: str
+) -> None:
+    one, two = gateways
+    one.node.import_file(directory, f"kinds/{directory_kind}")
+    assert two.node.stat(f"kinds/{directory_kind}").is_spread == (directory_kind == "spread")
+    base = f"/{frontend}/kinds/{directory_kind}"
     for name, data in FILES.items():
         assert two("GET", f"{base}/{name}").body == data
         assert two("HEAD", f"{base}/{name}").headers["content-length"] == str(len(data))

@@ -144,7 +144,6 @@ def test_webdav_propfind_mkcol_and_options(gateways: Gateways) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.both_kinds
 def test_empty_folder_is_listed_when_created_or_imported(
     gateways: Gateways, tmp_path: Path
 ) -> None:
@@ -179,7 +178,6 @@ def test_folder_outlasts_its_last_file_until_deleted(gateways: Gateways) -> None
 
 @pytest.mark.slow
 @pytest.mark.parametrize("folder", ["hollow/", "hollow/tree/", "hollow/tree/empty/"])
-@pytest.mark.both_kinds
 def test_delete_is_refused_when_folder_overlaps_directory_without_files(
     gateways: Gateways, tmp_path, folder: str
 ) -> None:
