@@ -243,7 +243,9 @@ class _Sweep:
     async def _is_restorable(self, previous: SignedManifest) -> bool:
         """Return False if `gc --all` has removed every copy of the head of a previous version."""
         locator = self._sweeper.locator
-        if await locator.may_have_previous(previous):
+        # The schedulers list an evicted copy until its node's announcement reaches them.
+        listed = await locator.list_previous_holders(previous)
+        if await locator.select_possible_holders(previous, listed):
             return True
         # The schedulers may have restarted, so only the answers of the machines count.
         return bool(await locator.find_possible_holders(previous))
