@@ -64,6 +64,7 @@ from gossipcache.protocol.signing import Identity
 from gossipcache.system.concurrency import (
     BackgroundTasks,
     Future,
+    count_during,
     leaf_exceptions,
     log_failure,
     run_and_log_errors,
@@ -733,16 +734,10 @@ class ConnectionManager:
 
     @contextmanager
     def _reserve_channel_slot(self, node: NodeId) -> Iterator[None]:
-        open_count = self._channel_counts.get(node, 0)
-        if open_count >= MAX_CHANNELS_PER_NODE:
+        if self._channel_counts.get(node, 0) >= MAX_CHANNELS_PER_NODE:
             raise Busy("too many piece channels from one node")
-        self._channel_counts[node] = open_count + 1
-        try:
+        with count_during(self._channel_counts, node):
             yield
-        finally:
-            self._channel_counts[node] -= 1
-            if not self._channel_counts[node]:
-                del self._channel_counts[node]
 
     async def _serve_channel(self, channel: WebSocketPieceChannel) -> None:
         if self._channel_handler is None:

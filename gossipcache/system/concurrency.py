@@ -340,6 +340,18 @@ class SharedJobs[K, T]:
         return self._running[key]
 
 
+@contextmanager
+def count_during[K](counts: dict[K, int], key: K) -> Iterator[None]:
+    """Count the block under `key`. A key is in `counts` only while it has such a block."""
+    counts[key] = counts.get(key, 0) + 1
+    try:
+        yield
+    finally:
+        counts[key] -= 1
+        if not counts[key]:
+            del counts[key]
+
+
 class Wakeup:
     """An auto-resetting event with a single waiter.
 

@@ -6,13 +6,13 @@ each ends its protection, and gets the rest from another holder. Only the event 
 
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 
 import trio
 from cachetools import TTLCache
 
 from gossipcache.model.ids import BlobId
-from gossipcache.system.concurrency import Notifier
+from gossipcache.system.concurrency import Notifier, count_during
 
 MAX_RECENT_BLOBS = 1024
 RECENT_S = 10.0
@@ -45,16 +45,9 @@ class OpenReads:
                 del self._reads[blob_id]
             self._recent[blob_id] = None
 
-    @contextmanager
-    def exempt(self, blob_id: BlobId) -> Iterator[None]:
+    def exempt(self, blob_id: BlobId) -> AbstractContextManager[None]:
         """Say that the block needs a blob in the store, so displacing its reads frees nothing."""
-        self._exempt[blob_id] += 1
-        try:
-            yield
-        finally:
-            self._exempt[blob_id] -= 1
-            if not self._exempt[blob_id]:
-                del self._exempt[blob_id]
+        return count_during(self._exempt, blob_id)
 
     def is_exempt(self, blob_id: BlobId) -> bool:
         return blob_id in self._exempt

@@ -19,6 +19,7 @@ from gossipcache.protocol.manifest import Manifest, SignedManifest
 from gossipcache.protocol.spread import HEADER, Shard, ShardTable, decode_table, measure_table
 from gossipcache.protocol.tar import TaskByteRange
 from gossipcache.schedule.client import SchedulerClient
+from gossipcache.system.concurrency import count_during
 from gossipcache.transfer.store.catalog import Catalog
 from gossipcache.transfer.store.rows import Reference
 
@@ -106,13 +107,10 @@ class ShardFinder:
     @contextmanager
     def use(self, head: Reference) -> Iterator[None]:
         """Count a version as being read, so that its shards outlast any number of replaces."""
-        self._open_uses[head] += 1
         try:
-            yield
+            with count_during(self._open_uses, head):
+                yield
         finally:
-            self._open_uses[head] -= 1
-            if not self._open_uses[head]:
-                del self._open_uses[head]
             self.note_use(head)
 
     def note_use(self, head: Reference) -> None:
