@@ -19,7 +19,7 @@ blob another name, the new manifest still says what it is.
 
 import struct
 from bisect import bisect_right
-from collections.abc import Buffer, Iterator, Sequence
+from collections.abc import Buffer, Iterable, Iterator, Sequence
 from itertools import accumulate
 from typing import Annotated, NamedTuple
 
@@ -81,6 +81,11 @@ class ShardTable:
 
     def list_blob_ids(self) -> list[BlobId]:
         return [shard.blob_id for shard in self.shards]
+
+    def select_shards(self, parts: Iterable[TaskByteRange]) -> list[Shard]:
+        """Return the distinct shards that have some of `parts`."""
+        indexes = (index for part in parts for index, _ in self.split(part))
+        return list(dict.fromkeys(self.shards[index] for index in indexes))
 
     def split(self, part: TaskByteRange) -> Iterator[tuple[int, TaskByteRange]]:
         """Yield the index of each shard that has some of `part`, and the range within it.

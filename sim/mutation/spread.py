@@ -15,8 +15,8 @@ SPREAD_MUTANTS = (
         name="previous-shards-swept",
         breaks="rollback finds the previous version of a spread directory without its files",
         module="gossipcache.node.spread.sweeper",
-        old="            if previous is not None:",
-        new="            if False:",
+        old="heads += list_live_references(read, now_s)",
+        new="heads += list_live_references(read, now_s)[:1]",
         scenarios=("spread-paused-writes",),
     ),
     Mutant(

@@ -91,7 +91,8 @@ class SpreadImporter:
         with trio.move_on_after(request.timeout_s or math.inf):
             tracker.start_phase("import", 0)
             plan = await self.planner.plan(request, await stream.read_listing())
-            if await stream.read(len(plan.wanted)) != plan.wanted:
+            wanted = plan.wanted
+            if await stream.read(len(wanted)) != wanted:
                 raise _make_outdated_error()
             name = get_directory_name(request)
             owners = [name.cid, *(shard.owner for shard in plan.demand.reused)]

@@ -1,6 +1,6 @@
 """The part of `stat` that finds and probes the holders of a spread directory's shards."""
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass
 
@@ -56,13 +56,15 @@ class SpreadInspector:
         `file` defaults to the one that is selected.
         """
         blob = reader.blob
-        if not (is_needed and isinstance(blob, SpreadReader) and (file or reader.kind == "file")):
+        if not (is_needed and isinstance(blob, SpreadReader)):
+            return nullcontext()
+        if file is None and reader.kind != "file":  # A whole directory is selected.
             return nullcontext()
         part = file or blob.selection
 
         async def check() -> None:
             if not blob.has_range(part):
-                shards = _list_shards(blob, [part])
+                shards = blob.table.select_shards([part])
                 await self._check_shards(reader.signed.manifest, shards, LOOKUP_TIMEOUT_S)
 
         return probe_holders(check, delay_s)
@@ -93,7 +95,7 @@ class SpreadInspector:
                 raise make_not_cached_error(TaskQuery(result.name, result.tag))
             return result
         try:
-            shards = _list_shards(blob, files)
+            shards = blob.table.select_shards(files)
             return await self._add_shards(result, reader.signed.manifest, shards, timeout_s)
         except NodeUnreachable:
             if not is_cached:  # Otherwise we have these files, although not all of their shards.
@@ -151,11 +153,6 @@ class SpreadInspector:
             complete = (item.node for item in found.holders if item.complete)
             copies.holders[shard] = [NodeId(bytes.fromhex(node)) for node in complete]
         return copies, frozenset(unreachable)
-
-
-def _list_shards(reader: SpreadReader, files: Iterable[TaskByteRange]) -> list[Shard]:
-    table = reader.table
-    return list({table.shards[at]: None for file in files for at, _ in table.split(file)})
 
 
 def make_not_cached_error(query: TaskQuery) -> GossipcacheError:

@@ -78,9 +78,12 @@ class ShardClaims:
 
     def is_running(self, write_id: bytes) -> bool:
         """Return whether a write of ours may still change its name. Once false, that stays so."""
-        # A write that was sent before a restart, or has timed out, may yet reach its record.
+        return write_id in self._running or self._is_in_doubt(write_id)
+
+    def _is_in_doubt(self, write_id: bytes) -> bool:
+        """Return whether a write that has timed out, or preceded a restart, may yet take effect."""
         references = self.catalog.get_references(get_written_task(write_id))
-        return write_id in self._running or any(item.is_pending for item in references)
+        return any(item.is_pending for item in references)
 
     @asynccontextmanager
     async def claim(self, name: TaskQuery, owners: Iterable[str]) -> AsyncIterator[ClaimedWrite]:
@@ -99,12 +102,13 @@ class ShardClaims:
             self._running.remove(write.id)
 
     async def _write_claims(self, write: ClaimedWrite, name: TaskQuery, owners: list[str]) -> None:
-        for owner in filter(lambda owner: not self.may_claim(owner), owners):
-            raise NotPermitted(
-                f"cannot write {name.display_name}: its files were spread as {owner!r}, which this"
-                " machine may not write",
-                "run the command on a trusted member",
-            )
+        for owner in owners:
+            if not self.may_claim(owner):
+                raise NotPermitted(
+                    f"cannot write {name.display_name}: its files were spread as {owner!r}, which"
+                    " this machine may not write",
+                    "run the command on a trusted member",
+                )
         write.claims = [TaskQuery(SHARD_CLAIM_PREFIX + owner, write.id.hex()) for owner in owners]
         requests = [ImportRequest(cid=claim.cid, tag=claim.tag) for claim in write.claims]
         for outcome in await self.import_files(requests, [b""] * len(requests)):
@@ -118,8 +122,7 @@ class ShardClaims:
         return members.trust.may_write(members.node_id, SHARD_CLAIM_PREFIX + owner, None)
 
     async def _release(self, write: ClaimedWrite) -> None:
-        references = self.catalog.get_references(get_written_task(write.id))
-        if write.keeps_claims or any(item.is_pending for item in references):
+        if write.keeps_claims or self._is_in_doubt(write.id):
             return
         for claim in write.claims:
             with suppress(GossipcacheError):  # A sweep deletes a claim that we leave behind.

@@ -27,7 +27,6 @@ from gossipcache.dht.records.client import RecordClient
 from gossipcache.dht.records.proposer import make_quorum_lost_error
 from gossipcache.dht.records.reads import Confirmed
 from gossipcache.dht.records.server import RecordServer
-from gossipcache.dht.records.task_record import NO_RECORD
 from gossipcache.errors import Busy, GossipcacheError
 from gossipcache.model.backoff import Backoff
 from gossipcache.model.ids import SHARD_CLAIM_PREFIX, SHARD_PREFIX, BlobId, NodeId, TaskId
@@ -37,7 +36,7 @@ from gossipcache.node.copies.locator import CopyLocator
 from gossipcache.node.members import Members
 from gossipcache.node.names.deleter import Deleter
 from gossipcache.node.names.sweeper import CONFIRM_TIMEOUT_S, list_all_tasks
-from gossipcache.node.references.reconciler import create_reference
+from gossipcache.node.references.reconciler import list_live_references
 from gossipcache.node.spread.claims import get_written_task
 from gossipcache.node.spread.shards import ShardFinder
 from gossipcache.node.warnings import warn
@@ -98,12 +97,9 @@ class ShardSweeper:
                 attempt += 1
             due_at = min(due_at, trio.current_time() + max(0.0, delay_s))
 
-    async def sweep(self, timeout_s: float, *, keeps_interrupted: bool = False) -> None:
-        """Sweep for a command, and turn a failure into a warning.
-
-        With `keeps_interrupted`, the shards of interrupted imports stay for `RESUME_PERIOD_S`.
-        """
-        await self._try_run(_Sweep(self, keeps_interrupted=keeps_interrupted), timeout_s)
+    async def sweep(self, timeout_s: float) -> None:
+        """Sweep for a command, and turn a failure into a warning. Interrupted imports go too."""
+        await self._try_run(_Sweep(self, keeps_interrupted=False), timeout_s)
 
     async def _try_run(self, sweep: _Sweep, timeout_s: float) -> None:
         cause = f"timed out after {timeout_s:g} s"
@@ -121,6 +117,8 @@ class ShardSweeper:
 
 class _Sweep:
     """One run of the steps in the module docstring.
+
+    With `keeps_interrupted`, the shards of interrupted imports stay for `RESUME_PERIOD_S`.
 
     Attributes:
         is_unfinished: Whether some shards stay for a reason that ends without a change of a record.
@@ -210,12 +208,7 @@ class _Sweep:
         reads = await self._read_confirmed([task.name.task_id for task in listed])
         now_s, heads = self._records.clock.confirmed_time(), list[Reference]()
         for read in reads.values():
-            record = read.record or NO_RECORD
-            current, previous = record.get_live_manifest(now_s), record.get_live_previous(now_s)
-            if current is not None:
-                heads.append(create_reference(current, read))
-            if previous is not None:
-                heads.append(create_reference(previous, read, "previous"))
+            heads += list_live_references(read, now_s)
         expiries = (head.expires_at for head in heads if head.expires_at is not None)
         self.next_end_s = min([self.next_end_s, *expiries])
         spread = [head for head in heads if head.is_spread]
@@ -282,7 +275,8 @@ class _Sweep:
         used: set[BlobId] = set()
         silent = set(membership.list_unseen())
         for batch in split_into_messages(blob_ids):
-            asked = [node for node in nodes if membership.is_alive(node) and node not in silent]
+            alive = filter(membership.is_alive, nodes)
+            asked = [node for node in alive if node not in silent]
             request = ShardUseRequest(blob_ids=tuple(batch))
             responses = await self._members.request_all(
                 asked, request, ShardUseResponse, RPC_TIMEOUT_S
