@@ -114,8 +114,7 @@ def _format_machines(status: StatusResult, home: str | None) -> Iterator[str]:
 
     # In a large cluster, the machines that need attention must not be the ones that are cut off.
     def rank(member: MemberInfo) -> tuple[bool, float, str]:
-        cache = status.caches.get(member.id)
-        kept = -1 if cache is None else (cache.kept_bytes or 0) / max(cache.quota_bytes, 1)
+        kept = _compute_kept_fraction(status.caches.get(member.id))
         return describe(member) == "online", -kept, member.name
 
     members = sorted(status.members, key=rank)
@@ -134,6 +133,13 @@ def _format_machines(status: StatusResult, home: str | None) -> Iterator[str]:
     if len(members) > len(shown):
         hint = adapt_to_shell("run 'gossipcache members'", home)
         yield f"and {len(members) - len(shown)} more; {hint}"
+
+
+def _compute_kept_fraction(cache: CacheSize | None) -> float:
+    """Return how much of the quota must stay, or -1 for a machine that has not said."""
+    if cache is None:
+        return -1
+    return (cache.kept_bytes or 0) / max(cache.quota_bytes, 1)
 
 
 def _format_cache_size(cache: CacheSize | None) -> tuple[str, ...]:

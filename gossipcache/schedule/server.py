@@ -144,11 +144,18 @@ class SchedulerServer:
         shortages = self._scheduler.holders.shortages
         shortages.drop_expired(self.env.wall_time())
         no_copy, too_few = shortages.get_tasks("no_copy"), shortages.get_tasks("too_few")
-        added = {key: item for key, item in directories.items() if key not in no_copy}
-        lost = [key for key, item in added.items() if item == "no_copy"]
-        short = [key for key, item in added.items() if item == "too_few" and key not in too_few]
+        # A directory counts once, with the worse of what its head and its shards lack.
+        lost: dict[TaskId, None] = {}
+        short: list[TaskId] = []
+        for task_id, shortage in directories.items():
+            if task_id in no_copy:
+                continue
+            if shortage == "no_copy":
+                lost[task_id] = None
+            elif task_id not in too_few:
+                short.append(task_id)
         if lost:
-            too_few = [key for key in too_few if added.get(key) != "no_copy"]
+            too_few = [task_id for task_id in too_few if task_id not in lost]
         return MissingCopies(
             without_copy=self._sample_names(lost, no_copy),
             too_few=self._sample_names(short, too_few),
@@ -239,9 +246,10 @@ class SchedulerServer:
         shortages = self._scheduler.holders.shortages
         has_copy = dict.fromkeys(shortages.get_tasks("shard_no_copy"), False)
         has_copy |= dict.fromkeys(shortages.get_tasks("shard_too_few"), True)
-        rows = sorted(row for row in has_copy.items() if row[0] > (message.after or b""))
-        page = tuple(rows[:MAX_SHORT_SHARDS])
-        return ShortShardsResponse(shards=page, has_more=len(page) < len(rows))
+        after = message.after or b""
+        task_ids = sorted(task_id for task_id in has_copy if task_id > after)
+        page = tuple((task_id, has_copy[task_id]) for task_id in task_ids[:MAX_SHORT_SHARDS])
+        return ShortShardsResponse(shards=page, has_more=len(page) < len(task_ids))
 
     async def _on_list_transfers(
         self, peer: Peer, message: ListTransfersRequest

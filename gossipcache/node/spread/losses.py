@@ -78,28 +78,29 @@ class LossReporter:
         return heads
 
     async def _review(self, heads: Mapping[TaskId, SignedManifest], done: trio.Event) -> None:
-        short: dict[TaskId, bool] = {}
+        has_copy: dict[TaskId, bool] = {}
         shortages: dict[TaskId, Shortage] = {}
 
         async def examine(task_id: TaskId) -> None:
             # A head that is lost is reported like any other entry.
             shards = await self.census.try_list_shards(heads[task_id]) or ()
-            found = [short[key] for shard in shards if (key := shard.task_id) in short]
-            if found:
-                shortages[task_id] = "too_few" if all(found) else "no_copy"
+            short = has_copy.keys() & (shard.task_id for shard in shards)
+            if short:
+                is_whole = all(has_copy[key] for key in short)
+                shortages[task_id] = "too_few" if is_whole else "no_copy"
 
         try:
             await for_each_concurrent(
-                self.membership.schedulers(), lambda node: self._collect(node, short)
+                self.membership.schedulers(), lambda node: self._collect(node, has_copy)
             )
-            if short:
+            if has_copy:
                 await for_each_concurrent(heads, examine, limit=MAX_CONCURRENT_TABLES)
             self._shortages = dict(sorted(shortages.items()))
         finally:
             self._running = None
             done.set()
 
-    async def _collect(self, scheduler: NodeId, short: dict[TaskId, bool]) -> None:
+    async def _collect(self, scheduler: NodeId, has_copy: dict[TaskId, bool]) -> None:
         """Note of each shard that `scheduler` reports whether it still has a copy."""
         request = ShortShardsRequest()
         while True:
@@ -109,7 +110,7 @@ class LossReporter:
             page = responses.get(scheduler)
             if page is None:
                 return
-            short.update(page.shards)
+            has_copy.update(page.shards)
             if not (page.has_more and page.shards):
                 return
             request = ShortShardsRequest(after=page.shards[-1][0])

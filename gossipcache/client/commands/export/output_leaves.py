@@ -104,9 +104,8 @@ class OutputLeaves:
     def has_content(self, existing: DiskFile, file: SelectedFile) -> bool:
         """Return whether `existing`, which has the right size, is equal to `file`."""
         is_blob = self._has_leaves and file.entry.size == self._info.size
-        if not (
-            is_blob or self._is_large(file.entry.size)
-        ):  # It shares its leaves with other files.
+        has_own_leaves = is_blob or self._is_large(file.entry.size)
+        if not has_own_leaves:
             return hash_range(existing, 0, file.entry.size) == file.entry.digest
         leaves = enumerate(self.list_leaves(file))
         return all(self._has_leaf(existing, position, leaf) for position, leaf in leaves)

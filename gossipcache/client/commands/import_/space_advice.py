@@ -68,11 +68,10 @@ def _would_spread_fit(
 ) -> bool:
     if request.cid is None or all(machine.is_local for machine in machines):
         return False
-    # No machine takes more than one copy of each byte.
     size, copies = sum(sizes.values()), min(request.copies or 1, len(machines))
-    return copies * size <= SPREAD_FILL_FRACTION * sum(
-        min(item.room_bytes, size) for item in machines
-    )
+    # No machine takes more than one copy of each byte.
+    room_bytes = sum(min(item.room_bytes, size) for item in machines)
+    return copies * size <= SPREAD_FILL_FRACTION * room_bytes
 
 
 def _add_advice(error: NoSpace, advice: list[str]) -> None:
