@@ -1,16 +1,19 @@
 """The waits of a call that `tests/promises/test_library.py` does not reach."""
 
+import fcntl
 import os
+import select
 import signal
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from pathlib import Path
 from threading import Timer, get_ident
 from typing import Any
+from unittest import mock
 
 import pytest
 import trio
@@ -304,17 +307,29 @@ def test_call_waits_within_deadline_when_node_has_no_free_connection(
 
 
 @contextmanager
-def expect_alarm(error: Exception) -> Iterator[None]:
-    """Raise `error` from a signal handler during the block, and expect it to come out."""
+def expect_alarm(error: Exception, *, after: tuple[object, str] | None = None) -> Iterator[None]:
+    """Raise `error` from a signal handler during the block, and expect it to come out.
+
+    `after` names a function. The alarm is then set by its first call, however late that comes.
+    """
 
     def give_up(*_: object) -> None:
         raise error
 
+    def set_alarm(*_arguments: object) -> object:
+        if timer.ident is None:
+            timer.start()
+        return mock.DEFAULT
+
     previous = signal.signal(signal.SIGUSR1, give_up)
     timer = Timer(0.5, signal.pthread_kill, (get_ident(), signal.SIGUSR1))
-    timer.start()
+    trigger = nullcontext()
+    if after is None:
+        timer.start()
+    else:
+        trigger = mock.patch.object(*after, wraps=getattr(*after), side_effect=set_alarm)
     try:
-        with pytest.raises(type(error)) as caught:
+        with trigger, pytest.raises(type(error)) as caught:
             yield
     finally:
         timer.cancel()
@@ -335,11 +350,26 @@ def test_exception_of_signal_handler_passes_through(
         file.write(bytes(8 * MIB))
     with expect_alarm(error):
         next(cache.watch("x"))
-    with expect_alarm(error):
+    with expect_alarm(error, after=(select, "poll")):
         cache.export("x", tmp_path / "out", timeout_s=30)
     rival = build_export_request(TaskQuery("x"), str(tmp_path / "out"))
-    with take_turn(api.ControlClient(daemon.home), rival, None), expect_alarm(error):
+    with (
+        take_turn(api.ControlClient(daemon.home), rival, None),
+        expect_alarm(error, after=(fcntl, "flock")),
+    ):
+        cache.export("x", tmp_path / "out", timeout_s=30)
+
+
+def test_alarm_ends_export_that_is_trying_the_lock_of_its_output(
+    cache: Cache, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cache.import_bytes(b"data", "x")
+    alarm = TimeoutError()
+    monkeypatch.setattr(FileLock, "acquire", mock.Mock(side_effect=[False, alarm]))
+    with pytest.raises(TimeoutError) as caught:
         cache.export("x", tmp_path / "out")
+    assert caught.value is alarm
+    assert not (tmp_path / "out").exists()
 
 
 def test_exception_of_progress_callback_passes_through(

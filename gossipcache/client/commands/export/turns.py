@@ -17,6 +17,7 @@ from blake3 import blake3
 
 from gossipcache.client.commands.export.output_identity import OutputReplaced, make_replaced_error
 from gossipcache.client.transport.api import ControlClient
+from gossipcache.client.transport.caller_errors import raise_if_callers
 from gossipcache.errors import GossipcacheError
 from gossipcache.home.default_home import find_checkout_root
 from gossipcache.home.file_lock import FileLock
@@ -66,11 +67,14 @@ def _find_mtime_ns(path: Path) -> int:
 
 def _try_lock(path: Path, stack: ExitStack) -> bool:
     """Hold the lock until `stack` closes. Return False if another process has it."""
-    with suppress(GossipcacheError, OSError), ExitStack() as attempt:
-        lock = attempt.enter_context(FileLock(path))
-        # A holder removes the file before it lets go, so we may have locked one without a name.
-        if not (lock.acquire(0) and lock.refers_to(path)):
-            return False
-        attempt.callback(lock.unlink)
-        stack.enter_context(attempt.pop_all())
+    try:
+        with suppress(GossipcacheError), ExitStack() as attempt:
+            lock = attempt.enter_context(FileLock(path))
+            # A holder removes the file before it lets go, so we may have locked one without a name.
+            if not (lock.acquire(0) and lock.refers_to(path)):
+                return False
+            attempt.callback(lock.unlink)
+            stack.enter_context(attempt.pop_all())
+    except OSError as error:
+        raise_if_callers(error)
     return True
