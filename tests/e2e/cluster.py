@@ -122,6 +122,16 @@ class Node:
         query = {"expect": count, "timeout_s": LIMIT_S}
         call_api(self.client, "GET", "/v1/members", query=query, timeout_s=LIMIT_S)
 
+    def await_full_ring(self) -> None:
+        """Wait until every scheduler has copied its records. Before that, it misses writes."""
+
+        def is_full() -> bool:
+            members = call_api(self.client, "GET", "/v1/members")["members"]
+            scheduler_count = sum("scheduler" in member["roles"] for member in members)
+            return len(call_api(self.client, "GET", "/v1/ring")["schedulers"]) >= scheduler_count
+
+        wait_until(is_full, "all schedulers are on the ring")
+
     def ring(self, cid: str, tag: str = "") -> dict[str, Any]:
         return call_api(self.client, "GET", "/v1/ring", query={"name": cid, "tag": tag})
 
@@ -166,7 +176,7 @@ class Cluster:
         self._environment = environment
 
     def start(self, count: int) -> list[Node]:
-        """Start `count` nodes and wait until each sees all the others as alive."""
+        """Start `count` nodes and wait until each sees all the others, and all schedulers."""
         first = self.add()
         started = [first, *(self.create_node() for _ in range(count - 1))]
         for node in started[1:]:
@@ -175,6 +185,7 @@ class Cluster:
             node.await_ready()
         for node in started:
             node.expect_members(count)
+            node.await_full_ring()
         return started
 
     def add(self, *options: str) -> Node:
