@@ -415,10 +415,13 @@ class HolderTable:
         if copies and self.is_downloading(task_id) and not self.shortages.is_filed(task_id):
             self.shortages.suspect(task_id, has_copy=True)
             return None
-        shortage: Shortage
         if self.node_id not in self.cluster.replicas_of(task_id):
-            shortage = "not_replica"
-        elif not self._is_first_live_replica(task_id):
+            return Finding("not_replica", manifest.expires_at)
+        if not copies:
+            # The replica that reports the loss may have missed the import, or the deletion.
+            self.cluster.repair_record(task_id)
+        shortage: Shortage
+        if not self._is_first_live_replica(task_id):
             shortage = "reported_elsewhere"
         elif is_shard(manifest.cid):
             shortage = "shard_too_few" if copies else "shard_no_copy"

@@ -56,7 +56,7 @@ class RingView(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class ClusterState:
-    """The scheduler's read-only view of records, the ring and membership."""
+    """The scheduler's view of records, the ring and membership."""
 
     record_of: Callable[[TaskId], RecordView | None]
     """Looks up a task in this node's record replica."""
@@ -69,6 +69,8 @@ class ClusterState:
     repair_grace_period_s: float = 0.0
     iter_trusted_machines: Callable[[Iterable[NodeId]], Iterator[NodeId]] = iter
     """Yields the first trusted node of each machine among the given nodes."""
+    repair_record: Callable[[TaskId], None] = lambda _task_id: None
+    """Has the live replicas of a task's record agree on it soon."""
 
     def require_live_member(self, node_id: NodeId) -> None:
         """Raise `NotReady` unless the node is a live member.

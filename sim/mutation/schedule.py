@@ -44,6 +44,14 @@ SCHEDULER_MUTANTS = (
         scenarios=("replicas-die",),
     ),
     Mutant(
+        name="lost-record-not-repaired",
+        breaks="a loss goes unreported if its first replica has missed the import",
+        module="gossipcache.schedule.holder_table",
+        old="self.cluster.repair_record(task_id)",
+        new="pass",
+        scenarios=("loss-of-missed-record",),
+    ),
+    Mutant(
         name="session-dies-with-its-owner",
         breaks="a download finds no new parents after its scheduler dies",
         module="gossipcache.schedule.session",

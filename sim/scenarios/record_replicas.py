@@ -9,6 +9,7 @@ from gossipcache.dht.ring import Ring
 from gossipcache.errors import Conflict, NotReady, QuorumLost, TimedOut
 from gossipcache.model.ids import NodeId, derive_task_id
 from gossipcache.requests import ImportRequest
+from gossipcache.schedule.shortages import ANNOUNCEMENT_WAIT_S
 from sim.cluster.cluster import PIECE_BYTES, SimCluster
 from sim.cluster.invariants import final_checks
 from sim.faults import (
@@ -32,6 +33,8 @@ RESTORE_TIMEOUT_S = 10.0
 """Includes the time to detect the deaths and agree on a new ring."""
 REPLICA_FALLBACK_DELAY_S = WRITE_HEDGE_DELAY_S
 """How long a writer waits for one replica before trying the next."""
+LOSS_REPORT_TIMEOUT_S = 4 * ANNOUNCEMENT_WAIT_S
+"""Two replicas in turn wait for up to two periods for a holder."""
 CONFLICT_COUNT = 12
 _CIDS = tuple(f"name-{number}" for number in range(200))
 
@@ -229,6 +232,25 @@ async def wiped_replica(ctx: ScenarioContext) -> None:
         lambda: all(_replicas_agree(cluster, cid) for cid in cids),
         within_s=30.0,
     )
+
+
+@scenario("loss-of-missed-record", nodes=3)
+async def loss_of_missed_record(ctx: ScenarioContext) -> None:
+    """Kill a holder before a replica has got its records; that replica must still report them."""
+    cluster = ctx.cluster
+    await cluster.start_cluster(ctx.nodes)
+    await ctx.faults.inject(Kill(node="n1"))
+    cids = _CIDS[:16]
+    for cid in cids:
+        await cluster.import_content("n2", cid, SMALL_FILE_BYTES)
+    await ctx.faults.inject(Kill(node="n2"))
+    await ctx.faults.inject(Restart(node="n1"))
+    await cluster.wait_converged(2)
+    await trio.sleep(LOSS_REPORT_TIMEOUT_S)
+    overview = await cluster.run_on_node("n0", lambda node: node.services.status_poller.collect())
+    if overview.entries_without_copy != len(cids):
+        reported = f"{overview.entries_without_copy} of {len(cids)}"
+        cluster.report_violation(f"{reported} names without a copy are reported")
 
 
 @scenario("replicas-power-loss")

@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 from gossipcache.errors import NoSpace
+from gossipcache.schedule.shortages import ANNOUNCEMENT_WAIT_S
 from gossipcache.testing import cluster as start_cluster
-from tests.e2e.cluster import create_cluster, wait_until
+from tests.e2e.cluster import LIMIT_S, create_cluster, wait_until
 from tests.embedded import read_metrics
 
 pytestmark = pytest.mark.slow
@@ -43,6 +44,23 @@ def test_doctor_warns_while_holder_is_off_and_fails_once_it_is_forgotten(tmp_pat
 
         second.run("delete", "run/shard-7")
         wait_until(lambda: "run/shard-7" not in first.run("status").stderr, "the warning ends")
+
+
+def test_status_warns_of_name_whose_first_live_replica_missed_the_import(tmp_path: Path) -> None:
+    with create_cluster(tmp_path) as cluster:
+        witness, absent, holder = cluster.start(3)
+        name = cluster.find_cid_for_replicas(holder, absent, witness)
+        (tmp_path / "file").write_bytes(b"data")
+        absent.run("node", "stop")
+        holder.import_file(tmp_path / "file", name)
+        holder.run("node", "stop")
+        cluster.restart(absent)
+        wait_until(
+            lambda: "gossipcache_entries_without_copy 1.0" in read_metrics(absent.home),
+            "the replica that was absent reports the name",
+            timeout_s=LIMIT_S + 2 * ANNOUNCEMENT_WAIT_S,
+        )
+        wait_until(lambda: name in witness.run("status").stderr, "status warns")
 
 
 def test_no_space_error_names_what_fills_cache(tmp_path: Path) -> None:

@@ -57,6 +57,7 @@ from gossipcache.dht.records.proposer import (
 from gossipcache.dht.records.read_leases.grantor import LeaseGrantor, Lessee
 from gossipcache.dht.records.read_leases.server import LeaseServer
 from gossipcache.dht.records.reconfiguration import Reconfigurer, SchedulerView
+from gossipcache.dht.records.repairs import RepairQueue
 from gossipcache.dht.records.round_trips import MAX_ROUND_TRIP_S, RoundTripEstimator
 from gossipcache.dht.records.task_record import (
     TaskRecord,
@@ -137,7 +138,6 @@ RECONFIGURE_BACKOFF = Backoff(first_s=0.1, longest_s=1.0)
 IDLE_RECONFIGURE_INTERVAL_S = 60.0
 REPORT_BATCH_SIZE = 256
 REPAIR_INTERVAL_S = 1.0
-MAX_REPAIR_QUEUE_SIZE = 10_000
 MAX_RECORDS = 4_000_000
 """The number of records on a scheduler above which no more are created."""
 MAX_RECORDS_FOR_PEERS = 3_000_000
@@ -216,8 +216,7 @@ class RecordServer:
         self._background = BackgroundTasks(self.metrics)
         self._write_locks: WeakValueDictionary[Hashable, trio.Lock] = WeakValueDictionary()
         """Keyed by task ID, and by (sender, task ID). See `_lock_records`."""
-        self._repair_queue: dict[TaskId, None] = {}
-        """The records that some replica missed or rejected, in FIFO order."""
+        self.repairs = RepairQueue()
         self._watches: WeakValueDictionary[TaskId, trio.Event] = WeakValueDictionary()
         """For each long-polled record, an event that is set by the next accepted write."""
         self._clock_samples: dict[NodeId, tuple[float, float]] = {}
@@ -471,7 +470,7 @@ class RecordServer:
             node: NodeId, message: PaxosAcceptRequest, finished: trio.Event
         ) -> None:
             await self._round_trips.wait(finished, sent_at, timeout_s)
-            self._enqueue_repairs(_find_unaccepted_keys(message, responses.get(node)))
+            self.repairs.add(_find_unaccepted_keys(message, responses.get(node)))
 
         for node, message in messages.items():
             finished = trio.Event()
@@ -573,7 +572,7 @@ class RecordServer:
             if not has_caught_up and self._reconfigurer.is_stable:
                 missed = await self._reconfigurer.find_missed_writes()
                 has_caught_up = missed is not None
-                self._repair_queue |= dict.fromkeys(missed or ())
+                self.repairs.add_all(missed or ())
             # A purge needs every replica, so it does not become due while one is offline.
             if self._reconfigurer.list_offline_members():
                 self._next_purge_at = trio.current_time() + PURGE_DELAY_S
@@ -593,11 +592,6 @@ class RecordServer:
             if not len(self._unreported_changes) % REPORT_BATCH_SIZE:
                 await trio.lowlevel.checkpoint()  # Each call may decode a record.
 
-    def _enqueue_repairs(self, keys: Iterable[TaskId]) -> None:
-        for key in keys:
-            if len(self._repair_queue) < MAX_REPAIR_QUEUE_SIZE:
-                self._repair_queue[key] = None
-
     async def _repair_loop(self) -> None:
         """Collect the names of new records, and rewrite queued records to all their replicas."""
         while True:
@@ -607,14 +601,8 @@ class RecordServer:
             await self._leases.expire()
             if not self._reconfigurer.is_stable:
                 self.trigger_reconfiguration()  # A Paxos response may have revealed a newer ring.
-            if self._reconfigurer.list_offline_members():
-                continue  # A repair needs every replica.
-            keys = tuple(islice(self._repair_queue, MAX_TASKS_PER_MESSAGE))
-            repaired = await self._proposer.repair(keys)
-            for key in keys:
-                self._repair_queue.pop(key, None)
-            # Failed repairs go to the back of the queue.
-            self._enqueue_repairs(key for key in keys if key not in repaired)
+            offline = self._reconfigurer.list_offline_members()
+            await self.repairs.repair_next_batch(self._proposer, offline)
 
     async def _update_names(self) -> None:
         while self._names.process_next_batch():
@@ -918,7 +906,7 @@ class RecordServer:
         self._penalize_invalid_signatures(sender, written)
         outcomes |= written
         # A redundant replay means that the holder saw a replica without the record.
-        self._enqueue_repairs(
+        self.repairs.add(
             key for key, item in writes.items() if item.change.is_replay and item.is_redundant
         )
         results = [_build_write_result(outcomes[key], writes.get(key)) for key in changes]

@@ -85,6 +85,34 @@ def test_loss_is_reported_once_until_name_is_deleted_or_imported(nodes: int) -> 
     run_in_cluster(test, nodes=nodes)
 
 
+def test_loss_is_reported_by_replica_that_missed_the_import() -> None:
+    async def test(world: SimCluster) -> None:
+        await world.stop("n1")
+        for number in range(8):
+            await import_file(world, "n2", f"run/{number}")
+        await world.stop("n2")
+        await world.start("n1")
+        await trio.sleep(AFTER_START_S)
+        await expect_everywhere(world, 8, 0, [NodeUnreachable.code])
+
+    run_in_cluster(test)
+
+
+def test_name_is_not_reported_lost_by_replica_that_missed_its_deletion() -> None:
+    async def test(world: SimCluster) -> None:
+        for number in range(8):
+            await import_file(world, "n2", f"run/{number}")
+        await world.stop("n1")
+        for number in range(8):
+            await world.delete("n2", f"run/{number}")
+        await world.stop("n2")
+        await world.start("n1")
+        await trio.sleep(AFTER_START_S)
+        await expect_everywhere(world, 0, 0, [])
+
+    run_in_cluster(test)
+
+
 def test_loss_of_last_local_copy_is_reported_until_name_expires() -> None:
     async def test(world: SimCluster) -> None:
         await import_file(world, "n1", "shard", ttl_s=60.0)
