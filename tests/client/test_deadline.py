@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, nullcontext
+from itertools import chain, repeat
 from pathlib import Path
 from threading import Timer, get_ident
 from typing import Any
@@ -365,7 +366,8 @@ def test_alarm_ends_export_that_is_trying_the_lock_of_its_output(
 ) -> None:
     cache.import_bytes(b"data", "x")
     alarm = TimeoutError()
-    monkeypatch.setattr(FileLock, "acquire", mock.Mock(side_effect=[False, alarm]))
+    outcomes = chain([False, alarm], repeat(True))
+    monkeypatch.setattr(FileLock, "acquire", mock.Mock(side_effect=outcomes))
     with pytest.raises(TimeoutError) as caught:
         cache.export("x", tmp_path / "out")
     assert caught.value is alarm
