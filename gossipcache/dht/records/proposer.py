@@ -145,12 +145,32 @@ class Proposer:
         Writing the others would change their ballots, so a restarted replica would copy them.
         """
         found = await self._read_replicas(keys, require_all=True)
+        return await self._write_back(found, require_all=True)
+
+    async def repair_recent(self, keys: Iterable[TaskId], *, require_all: bool) -> set[TaskId]:
+        """Like `repair`, but count a record that is older than a purge as done, and leave it alone.
+
+        Such a record may have been purged itself, and survive only on a disk that was restored.
+        """
+        found = await self._read_replicas(keys, require_all=require_all)
+        purged_version = self.acceptor.state.max_purged_version  # The read has updated this.
+        recent = {
+            key: votes
+            for key, votes in found.items()
+            if pick_newest_register(votes.values()).version > purged_version
+        }
+        repaired = await self._write_back(recent, require_all=require_all)
+        return repaired | (found.keys() - recent.keys())
+
+    async def _write_back(
+        self, found: Mapping[TaskId, _Votes], *, require_all: bool
+    ) -> set[TaskId]:
         diverged = {
             key: None
             for key, votes in found.items()
             if len({register.accepted for register in votes.values()}) > 1
         }
-        written = await self.run_write_round(diverged, require_all=True)
+        written = await self.run_write_round(diverged, require_all=require_all)
         return {key for key in found if key not in diverged or key in written}
 
     async def purge(self, keys: Iterable[TaskId], should_purge: Callable[[Register], bool]) -> None:

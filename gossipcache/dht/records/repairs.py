@@ -1,10 +1,10 @@
 """Bring a record to the replicas that have missed a write of it.
 
-A write needs only a quorum, and a read completes it on the replicas that it asks. So a record that
-is behind costs no correctness, and its repair can wait until every replica is online.
+A read asks a quorum, and so is right even if one replica is behind. An ordinary repair therefore
+waits until every scheduler is online.
 
-A record whose content has no copy cannot wait. Only one of its replicas reports the loss, and no
-holder is left to tell that one what it has missed.
+The repair of a record whose content has no copy is *urgent*. One replica reports the loss from its
+own records, and no holder is left to tell that replica what it has missed.
 """
 
 from collections.abc import Collection, Iterable
@@ -13,32 +13,36 @@ from itertools import islice
 from gossipcache.dht.records.acceptor import get_replicas, quorum_size
 from gossipcache.dht.records.proposer import Proposer
 from gossipcache.model.ids import NodeId, TaskId
-from gossipcache.protocol.messages.paxos import Register
 from gossipcache.protocol.messages.records import MAX_TASKS_PER_MESSAGE
 
-MAX_QUEUE_SIZE = 10_000
-
-_Queue = dict[TaskId, None]
+MAX_ORDINARY_REPAIRS = 10_000
 
 
 class RepairQueue:
     """The records whose replicas may disagree, in FIFO order. A failed repair goes to the back."""
 
     def __init__(self) -> None:
-        self._ordinary: _Queue = {}
-        self._urgent: _Queue = {}
+        self._ordinary: dict[TaskId, None] = {}
+        self._urgent: dict[TaskId, None] = {}
+        """This needs no limit, because it has only records that this replica stores."""
 
     def add(self, keys: Iterable[TaskId]) -> None:
         """Queue as many of the records as there is room for."""
-        _extend(self._ordinary, keys)
+        for key in keys:
+            if len(self._ordinary) < MAX_ORDINARY_REPAIRS:
+                self._ordinary[key] = None
 
     def add_all(self, keys: Iterable[TaskId]) -> None:
         """Queue the records, however many they are."""
         self._ordinary |= dict.fromkeys(keys)
 
     def add_urgent(self, key: TaskId) -> None:
-        """Queue a record that is to be repaired even while a scheduler is offline."""
-        _extend(self._urgent, (key,))
+        """Queue a record that is to be repaired even while one of its replicas is offline.
+
+        If it lacks a quorum at its turn, it is dropped. `ShortageTable.on_ring_changed` has it
+        added again when a scheduler returns.
+        """
+        self._urgent[key] = None
 
     async def repair_next_batch(self, proposer: Proposer, offline: Collection[NodeId]) -> None:
         """Repair some of the records, as far as that is possible without the `offline` members."""
@@ -51,7 +55,6 @@ class RepairQueue:
         self.add(key for key in keys if key not in repaired)
 
     async def _repair_urgent(self, proposer: Proposer, offline: Collection[NodeId]) -> None:
-        """Drop the records that lack a quorum. They are queued again when a member returns."""
         with_all: list[TaskId] = []
         with_quorum: list[TaskId] = []
         for key in _pop_batch(self._urgent):
@@ -61,20 +64,13 @@ class RepairQueue:
                 with_all.append(key)
             elif online_count >= quorum_size(replicas):
                 with_quorum.append(key)
-        repaired = await proposer.repair(with_all)
-        # With one of three replicas offline, a read needs both others, and leaves them equal.
-        found, _ = await proposer.read(with_quorum)
-        repaired.update(key for key, result in found.items() if isinstance(result, Register))
-        _extend(self._urgent, (key for key in (*with_all, *with_quorum) if key not in repaired))
+        done = await proposer.repair_recent(with_all, require_all=True)
+        # With one of three replicas offline, a quorum consists of both others.
+        done |= await proposer.repair_recent(with_quorum, require_all=False)
+        self._urgent |= {key: None for key in (*with_all, *with_quorum) if key not in done}
 
 
-def _extend(queue: _Queue, keys: Iterable[TaskId]) -> None:
-    for key in keys:
-        if len(queue) < MAX_QUEUE_SIZE:
-            queue[key] = None
-
-
-def _pop_batch(queue: _Queue) -> list[TaskId]:
+def _pop_batch(queue: dict[TaskId, None]) -> list[TaskId]:
     keys = list(islice(queue, MAX_TASKS_PER_MESSAGE))
     for key in keys:
         del queue[key]

@@ -5,11 +5,14 @@ from unittest.mock import patch
 import pytest
 import trio
 
+from gossipcache.dht.records.mutations import TOMBSTONE_RETENTION_S
+from gossipcache.dht.records.server import IDLE_RECONFIGURE_INTERVAL_S, PURGE_DELAY_S
 from gossipcache.errors import EntryNotFound, NodeUnreachable, PartialFailure
 from gossipcache.model.results import ClusterOverview
 from gossipcache.node.cluster.overview import POLL_INTERVAL_S
 from gossipcache.schedule.holder_table import HolderTable
 from gossipcache.schedule.shortages import ANNOUNCEMENT_WAIT_S, LOSS_WAIT_S
+from sim.storage.disk import SimDisk
 from tests.node.cluster.test_overview import collect
 from tests.node.harness import SimCluster, make_import_request, run_in_cluster
 
@@ -85,6 +88,7 @@ def test_loss_is_reported_once_until_name_is_deleted_or_imported(nodes: int) -> 
     run_in_cluster(test, nodes=nodes)
 
 
+@patch("gossipcache.dht.records.repairs.MAX_ORDINARY_REPAIRS", 1)
 def test_loss_is_reported_by_replica_that_missed_the_import() -> None:
     async def test(world: SimCluster) -> None:
         await world.stop("n1")
@@ -98,7 +102,7 @@ def test_loss_is_reported_by_replica_that_missed_the_import() -> None:
     run_in_cluster(test)
 
 
-def test_name_is_not_reported_lost_by_replica_that_missed_its_deletion() -> None:
+def test_false_alarm_of_replica_that_missed_a_deletion_ends() -> None:
     async def test(world: SimCluster) -> None:
         for number in range(8):
             await import_file(world, "n2", f"run/{number}")
@@ -109,6 +113,38 @@ def test_name_is_not_reported_lost_by_replica_that_missed_its_deletion() -> None
         await world.start("n1")
         await trio.sleep(AFTER_START_S)
         await expect_everywhere(world, 0, 0, [])
+
+    run_in_cluster(test)
+
+
+@pytest.mark.parametrize("offline", [(), ("n2",)], ids=["all-online", "one-offline"])
+def test_restored_disk_does_not_spread_purged_names(offline: tuple[str, ...]) -> None:
+    async def test(world: SimCluster) -> None:
+        def count_records(machine: str) -> int:
+            return world.node(machine).services.record_server.record_count
+
+        for number in range(8):
+            await import_file(world, "n2", f"run/{number}")
+        await trio.sleep(5)
+        backup = world.machines["n1"].disk.medium.snapshot()
+        for number in range(8):
+            await world.delete("n2", f"run/{number}")
+        await trio.sleep(5)
+        for machine in world.machines:
+            await world.stop(machine)
+        for machine in world.machines.values():
+            machine.wall_clock.ahead_s += 2 * TOMBSTONE_RETENTION_S
+        await world.start_all(world.machines)
+        await trio.sleep(PURGE_DELAY_S + 2 * IDLE_RECONFIGURE_INTERVAL_S)
+        assert not any(map(count_records, world.machines))
+
+        for machine in ("n1", *offline):
+            await world.stop(machine)
+        world.machines["n1"].disk = SimDisk(medium=backup)
+        world.oracle.record_disk_rollback("n1")
+        await world.start("n1")
+        await trio.sleep(AFTER_START_S)
+        assert (count_records("n0"), count_records("n1")) == (0, 8)
 
     run_in_cluster(test)
 
