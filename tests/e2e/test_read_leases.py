@@ -1,6 +1,5 @@
 """Read leases between real processes."""
 
-import time
 from contextlib import closing
 
 import pytest
@@ -14,8 +13,6 @@ from tests.e2e.cluster import create_cluster, wait_until
 from tests.gateway.conftest import GatewayClient
 
 pytestmark = pytest.mark.slow
-
-MAX_WRITE_DELAY_S = 2.0
 
 
 def read_until_leased(node, cache, name):
@@ -50,14 +47,13 @@ def test_frozen_reader_delays_one_write_and_wakes_to_new_content(tmp_path):
         read_until_leased(reader_node, reader, name)
 
         reader_node.freeze()
-        started_at = time.monotonic()
-        writer.import_bytes(b"second", name, replace=True)
-        elapsed_s = time.monotonic() - started_at
+        for content in (b"second", b"third"):
+            writer.import_bytes(content, name, replace=True)
         reader_node.thaw()
 
-        assert reader.read(name) == b"second"
+        assert reader.read(name) == b"third"
+        # The scenario `read-leases` limits the length of that wait, in virtual time.
         assert writer_node.metric("read_lease_recalls_waited_out") == 1
-        assert elapsed_s <= MAX_WRITE_DELAY_S
 
 
 @pytest.mark.parametrize("count", [2, 3])
