@@ -14,6 +14,7 @@ from pathlib import Path
 
 from gossipcache.client.launch.environment import build_python_path
 from gossipcache.client.library.cache import Cache
+from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import GossipcacheError, NodeUnreachable
 from gossipcache.home.directory import Home
 from gossipcache.home.node_lock import read_running_node
@@ -148,10 +149,7 @@ def cluster(
         for node in others:
             node._wait_until_ready()
         for node in started:
-            view = node.client.send(
-                MembersRequest(nodes, START_TIMEOUT_S), timeout_s=START_TIMEOUT_S
-            )
-            _wait_for_ring(node, sum("scheduler" in member.roles for member in view.members))
+            wait_for_cluster(node.client, nodes)
         yield started
     finally:
         for node in started:
@@ -161,10 +159,15 @@ def cluster(
             OsDisk().remove(directory)
 
 
-def _wait_for_ring(node: LocalNode, schedulers: int) -> None:
-    """Wait until all schedulers are in the ring, so that imports are replicated to them."""
+def wait_for_cluster(client: ControlClient, nodes: int) -> None:
+    """Wait until a node sees `nodes` members, and all schedulers among them in the ring.
+
+    A scheduler that is not yet in the ring misses imports.
+    """
+    view = client.send(MembersRequest(nodes, START_TIMEOUT_S), timeout_s=START_TIMEOUT_S)
+    schedulers = sum("scheduler" in member.roles for member in view.members)
     deadline = time.monotonic() + START_TIMEOUT_S
-    while len(node.client.send(RingRequest()).schedulers) < schedulers:
+    while len(client.send(RingRequest()).schedulers) < schedulers:
         if time.monotonic() > deadline:
             raise NodeUnreachable("timed out waiting for all schedulers to join the ring")
         time.sleep(0.02)

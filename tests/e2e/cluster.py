@@ -26,6 +26,7 @@ from gossipcache.requests import (
     ImportRequest,
     TaskQuery,
 )
+from gossipcache.testing import wait_for_cluster
 from tests.control import call_api
 from tests.forkserver import ForkedProcess, run_forked
 
@@ -122,16 +123,6 @@ class Node:
         query = {"expect": count, "timeout_s": LIMIT_S}
         call_api(self.client, "GET", "/v1/members", query=query, timeout_s=LIMIT_S)
 
-    def await_full_ring(self) -> None:
-        """Wait until every scheduler has copied its records. Before that, it misses writes."""
-
-        def is_full() -> bool:
-            members = call_api(self.client, "GET", "/v1/members")["members"]
-            scheduler_count = sum("scheduler" in member["roles"] for member in members)
-            return len(call_api(self.client, "GET", "/v1/ring")["schedulers"]) >= scheduler_count
-
-        wait_until(is_full, "all schedulers are on the ring")
-
     def ring(self, cid: str, tag: str = "") -> dict[str, Any]:
         return call_api(self.client, "GET", "/v1/ring", query={"name": cid, "tag": tag})
 
@@ -184,8 +175,7 @@ class Cluster:
         for node in started:
             node.await_ready()
         for node in started:
-            node.expect_members(count)
-            node.await_full_ring()
+            wait_for_cluster(node.client, count)
         return started
 
     def add(self, *options: str) -> Node:
