@@ -2,11 +2,13 @@
 
 import gc
 import gzip
+import io
 import json
 import os
 import pickle
 import subprocess
 import sys
+import threading
 from contextlib import suppress
 from zipfile import ZipFile
 
@@ -41,9 +43,8 @@ def test_dropped_file_is_published(files, capsys, mode, text, in_cycle):
     assert not capsys.readouterr().err
 
 
-@pytest.mark.parametrize(
-    ("compression", "in_cycle"), [(None, False), (None, True), ("gzip", False)]
-)
+@pytest.mark.parametrize("in_cycle", [False, True])
+@pytest.mark.parametrize("compression", [None, "gzip"])
 def test_dropped_text_file_is_published_with_its_buffered_text(files, compression, in_cycle):
     held = [files.open("x", "w", compression=compression)]
     held[0].write("new")
@@ -75,17 +76,6 @@ def test_file_is_published_as_soon_as_its_function_returns(files, mode):
     assert files.cat("x") == b"new"
 
 
-def fail_in_opener(files):
-    file = files.open("x", "wb")
-    file.write(LARGE.encode())
-    raise TypeError
-
-
-def fail_in_callee(files):
-    with suppress(TypeError):
-        json.dump([1, object()], files.open("x", "w", compression="gzip"))
-
-
 def fail_in_argument(files):
     files.open("x", "wb").write(len(1))
 
@@ -103,23 +93,17 @@ def drop_in_handler(files):
         del file
 
 
-def drop_text_after_its_compressor(files):
-    file = files.open("x", "w", compression="gzip")
-    file.write("new")
+def drop_text_after_its_file(files):
+    file = io.TextIOWrapper(files.open("x", "wb"))
+    file.write("first")
+    file.flush()
+    file.write("second")
     drop(file, in_cycle=True)
 
 
-@pytest.mark.filterwarnings("ignore:unclosed GzipFile", "ignore:Exception ignored .*TextIOWrapper")
+@pytest.mark.filterwarnings("ignore:Exception ignored .*TextIOWrapper")
 @pytest.mark.parametrize(
-    "write",
-    [
-        fail_in_opener,
-        fail_in_callee,
-        fail_in_argument,
-        fail_in_extension,
-        drop_in_handler,
-        drop_text_after_its_compressor,
-    ],
+    "write", [fail_in_argument, fail_in_extension, drop_in_handler, drop_text_after_its_file]
 )
 def test_dropped_file_replaces_nothing_when_it_is_cut_short(files, capsys, write):
     files.pipe("x", b"old")
@@ -128,6 +112,49 @@ def test_dropped_file_replaces_nothing_when_it_is_cut_short(files, capsys, write
     gc.collect()
     assert files.cat("x") == b"old"
     assert capsys.readouterr().err.count("'x'") == 1
+
+
+def test_rollback_undoes_a_file_that_was_dropped_after_its_exception(files, node):
+    def write_half():
+        file = files.open("x", "wb")
+        file.write(b"half")
+        raise TypeError
+
+    files.pipe("x", b"old")
+    with suppress(TypeError):
+        write_half()
+    assert files.cat("x") == b"half"
+    node.rollback("x")
+    assert files.cat("x") == b"old"
+
+
+def test_write_installs_no_hook(files):
+    def list_hooks():
+        tools = [sys.monitoring.get_tool(number) for number in range(6)]
+        return [*gc.callbacks, *tools, sys.excepthook, sys.getprofile(), threading.excepthook]
+
+    before = list_hooks()
+    with files.open("x", "wb") as file:
+        file.write(b"new")
+        assert list_hooks() == before
+    assert "gossipcache" not in list_hooks()
+    assert not [hook for hook in gc.callbacks if hook.__module__.startswith("gossipcache")]
+
+
+def test_file_of_a_function_is_discarded_when_the_program_dies_of_its_exception(files, node):
+    program = """if True:
+        import fsspec, sys
+        def save():
+            file = fsspec.filesystem("gossipcache", home=sys.argv[1]).open("x", "wb")
+            file.write(b"half")
+            1 / 0
+        save()
+    """
+    files.pipe("x", b"old")
+    command = [sys.executable, "-c", program, str(node.home)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert "gossipcache: cannot import 'x'" in done.stderr
+    assert files.cat("x") == b"old"
 
 
 def test_dropped_file_says_why_it_cannot_be_published(files, capsys):
@@ -152,7 +179,7 @@ def test_forked_child_leaves_file_to_its_parent(files):
 
 @pytest.mark.parametrize(
     ("end", "is_published"),
-    [("pass", True), ("sys.exit()", True), ("sys.exit(1)", False), ("1 / 0", False)],
+    [("pass", True), ("sys.exit()", True), ("1 / 0", False), ("raise KeyboardInterrupt", False)],
 )
 def test_file_that_is_open_at_exit_is_published_unless_the_program_fails(
     files, node, end, is_published

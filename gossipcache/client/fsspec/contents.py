@@ -22,7 +22,12 @@ from gossipcache.client.fsspec.mixed_reads import (
 )
 from gossipcache.client.fsspec.paths import check_file_path, join_tag, refuse_tag, split_tag
 from gossipcache.client.fsspec.readers import CacheableFile, FileReader
-from gossipcache.client.fsspec.writers import AppendWriter, CompressedWriter, FileWriter
+from gossipcache.client.fsspec.writers import (
+    AppendWriter,
+    CompressedWriter,
+    FileWriter,
+    hold_until_finalized,
+)
 from gossipcache.client.library.batch_reads import read_files
 from gossipcache.client.library.cache import Cache
 from gossipcache.client.library.file import read_range
@@ -157,12 +162,17 @@ class ContentFileSystem(StrictFileSystem):
         **options: Any,
     ) -> Any:
         """Open a file as fsspec does, except that closing a compressed one publishes it."""
-        if mode[:1] in ("w", "x", "a"):
-            check_file_path(path)
+        if mode[:1] not in ("w", "x", "a"):
+            return super().open(path, mode, block_size, cache_options, compression, **options)
+        check_file_path(path)
+        if "b" not in mode:
+            text = super().open(path, mode, block_size, cache_options, compression, **options)
+            hold_until_finalized(text, text.buffer)
+            return text
         method = get_compression(path, compression)
-        if method is None or mode not in _WRITE_MODES:
-            return super().open(path, mode, block_size, cache_options, method, **options)
         file = super().open(path, mode, **options)
+        if method is None:
+            return file
         return CompressedWriter(compr[method](file, mode="a" if mode == "ab" else "w"), file)
 
     def _open(

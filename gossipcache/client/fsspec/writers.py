@@ -3,22 +3,24 @@
 import errno
 import gc
 import io
+import os
 import sys
+import threading
 from collections.abc import Buffer, Iterator
 from contextlib import contextmanager
 from typing import Any
-from weakref import finalize, ref
+from weakref import WeakSet, finalize, ref
 
 from fsspec.spec import AbstractFileSystem
 
 from gossipcache.client.fsspec.appends import Append, find_appendable
-from gossipcache.client.fsspec.dropped_files import DropWatch, settle_dropped
 from gossipcache.client.fsspec.errors import translate_write_errors
 from gossipcache.client.library.file import (
     WRITE_BUFFER_BYTES,
     EntryWriter,
     PendingImport,
     find_text_wrappers,
+    report_loss,
 )
 from gossipcache.client.transport.warnings import warning_handler
 from gossipcache.errors import (
@@ -39,6 +41,7 @@ class CompressedWriter(io.BufferedIOBase):
         self._dealloc_warn = file._dealloc_warn
         self._has_wrapper = False
         file.compressor = ref(compressor)
+        hold_until_finalized(self, compressor)
 
     def readable(self) -> bool:
         """Return False. An `io.TextIOWrapper` asks this when it is created."""
@@ -68,7 +71,7 @@ class CompressedWriter(io.BufferedIOBase):
     def __del__(self) -> None:
         if self._has_wrapper and not self.closed:
             # A wrapper that is dropped closes us. This one may still have text, and comes too late.
-            self._file.abandon()
+            self._file.is_cut_short = True
         # The base class would close the file, but that decides for itself once it is dropped.
         self._dealloc_warn(self)
         self._compressor.close()
@@ -77,55 +80,77 @@ class CompressedWriter(io.BufferedIOBase):
 class FileWriter(EntryWriter):
     """An `EntryWriter` that raises the built-in exceptions, and is published if it is dropped.
 
+    DuckDB leaves files open, and relies on fsspec to close them once they are dropped.
+
     A block of `fsspec.open` ends by asking for `closed`, flushing and closing. That flush passes on
     no text, so `close` goes by the state before the question.
     """
 
     blocksize = WRITE_BUFFER_BYTES
+    is_cut_short = False
+    """Whether the file must be discarded unless it is closed."""
+    compressor: ref[io.BufferedIOBase] | None = None
     _had_pending_text = False
     _was_written = False
-    _loss_report: finalize[..., Any]
-    _watch: DropWatch | None = None
+    _at_exit: finalize[..., Any] | None = None
     """None in a transaction, which decides about its files."""
-    compressor: ref[io.BufferedIOBase] | None = None
 
     def attach(self, fs: AbstractFileSystem, path: str, mode: str) -> None:
         """Set the attributes that all of fsspec's files have."""
         self.fs, self.path, self.mode = fs, path, mode
         self.full_name = fs.unstrip_protocol(path)
-        # In a reference cycle, a report that is tied to the file itself would precede `__del__`.
-        if self._autocommit and (detached := self._loss_report.detach()):
-            _, report, arguments, _ = detached
-            self._watch = DropWatch(self, self._find_node)
-            self._loss_report = finalize(self._watch, report, *arguments)
-
-    def abandon(self) -> None:
-        """Keep the file from being published unless it is closed."""
-        if self._watch is not None:
-            self._watch.abandon()
+        if self._autocommit:
+            self._loss_report.detach()  # In a reference cycle, it would precede `__del__`.
+            self._pid, self._thread = os.getpid(), threading.current_thread()
+            self._fatal_error_at_open = _get_fatal_error()
+            self._at_exit = finalize(self, _close_at_exit, WeakSet([self]))
+            hold_until_finalized(self, self._find_node)
 
     def __del__(self) -> None:
+        if self._at_exit is None:
+            super().__del__()
+            return
+        is_in_cycle = not self._at_exit.alive  # Only the collector calls it before `__del__`.
+        if is_in_cycle and self._may_have_pending_text:
+            self.is_cut_short = True  # The wrapper that has the text will be finalized after us.
         if sys.exception() not in (None, self._error_at_open):
-            self.abandon()
-        if not self._is_finished:
-            settle_dropped(self)
+            self.is_cut_short = True
+        self._settle_unclosed()
 
-    def settle_unclosed(self) -> None:
+    def close_at_exit(self) -> None:
+        """Treat the file as dropped, while the interpreter can still reach the node."""
+        is_dying = _get_fatal_error() is not self._fatal_error_at_open
+        # A daemon thread may be in the middle of the file.
+        is_in_use = self._thread is not threading.current_thread() and self._thread.is_alive()
+        self.is_cut_short |= is_dying or is_in_use
+        try:
+            if self._pid == os.getpid() and not self.is_cut_short:
+                _close_wrappers(self, seen={id(self)})
+        except Exception:
+            self.is_cut_short = True
+            raise
+        finally:
+            self._settle_unclosed()
+
+    def _settle_unclosed(self) -> None:
         """Publish a file that nobody will close, or discard it and say so on stderr."""
+        if self._is_finished:
+            return
         # In `open(…).write(compute())`, a failure drops the file before anyone can hear of it.
-        is_whole = self._was_written and not self._has_failed
-        if is_whole and self._watch is not None and self._watch.may_publish:
+        is_whole = self._was_written and not (self._has_failed or self.is_cut_short)
+        if is_whole and self._pid == os.getpid():
             try:
                 self.commit()
             except (GossipcacheError, OSError) as error:
                 print(f"gossipcache: cannot close {self.name!r}: {error}", file=sys.stderr)
-        self._loss_report()
+        elif not self._has_failed:
+            report_loss(self.name, self._pid)
         self.discard()
 
     def discard(self) -> None:
         super().discard()
-        if self._watch is not None:
-            self._watch.end()
+        if self._at_exit is not None:
+            self._at_exit.detach()
 
     @property
     def loc(self) -> int:
@@ -182,10 +207,11 @@ class FileWriter(EntryWriter):
         self._prepare_end_of_block()
 
     def _send(self, data: Buffer) -> PendingImport:
+        is_first = self._upload is None
         with self._translate_errors():
             upload = super()._send(data)
-        if self._watch is not None and upload not in self._watch.needed:
-            self._watch.needed.append(upload)
+        if is_first:
+            hold_until_finalized(self, upload)
         return upload
 
     @contextmanager
@@ -217,6 +243,38 @@ class AppendWriter(FileWriter):
 
     def _start_upload(self) -> PendingImport:
         return Append(self._find_node, self._request)
+
+
+def hold_until_finalized(owner: object, part: object) -> None:
+    """Keep `part` open until `owner` has been finalized.
+
+    The collector finalizes the objects of a reference cycle in any order, and so could close `part`
+    while `owner` still has data for it. The argument of a finalizer is not a part of the cycle.
+    """
+    finalize(owner, id, part).atexit = False
+
+
+def _get_fatal_error() -> BaseException | None:
+    """Return the last exception that nobody caught. Only an interactive session survives one."""
+    return getattr(sys, "last_exc", None)
+
+
+def _close_at_exit(files: WeakSet[FileWriter]) -> None:
+    """Close the file in `files`. There is none if this is called because it has been dropped."""
+    for file in files:
+        file.close_at_exit()
+
+
+def _close_wrappers(file: object, seen: set[int]) -> None:
+    """Close what holds `file` and would close itself when dropped, starting from the outside."""
+    holders = gc.get_referrers(file)
+    attributes = [holder for holder in holders if type(holder) is dict]
+    for holder in (*holders, *gc.get_referrers(*attributes)):
+        is_writer = all(hasattr(type(holder), name) for name in ("write", "close", "__del__"))
+        if is_writer and id(holder) not in seen:
+            seen.add(id(holder))
+            _close_wrappers(holder, seen)
+            holder.close()
 
 
 def log_warnings(result: ImportResult) -> None:

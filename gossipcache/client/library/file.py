@@ -356,7 +356,7 @@ class EntryWriter(io.BufferedIOBase):
         self._has_failed = False
         self._error_at_open = sys.exception()
         # Unlike `__del__`, this also runs for a file that is still alive when the program exits.
-        self._loss_report = finalize(self, _report_loss, self.name, os.getpid())
+        self._loss_report = finalize(self, report_loss, self.name, os.getpid())
         """Says that the file was dropped. It is detached once the caller knows the outcome."""
 
     @property
@@ -573,7 +573,8 @@ def find_text_wrappers(file: object) -> list[io.TextIOWrapper]:
     return [item for item in gc.get_referrers(file) if isinstance(item, io.TextIOWrapper)]
 
 
-def _report_loss(name: str | None, pid: int) -> None:
+def report_loss(name: str | None, pid: int) -> None:
+    """Say on stderr that a file which the process `pid` has opened was discarded."""
     if pid != os.getpid():  # A forked child leaves the file to its parent.
         return
     # Any handler would keep a log record off stderr, and there is no caller to raise to.
