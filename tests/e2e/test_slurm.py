@@ -91,3 +91,23 @@ def test_send_reaches_every_node_when_job_has_gpus(slurm: SshNetwork) -> None:
         assert job.returncode == 0, (options, job.stderr, (first.directory / "log").read_text())
         for node in (first, second):
             assert node.run("cat", f"/tmp/job-{number}/model").stdout == "weights"
+
+
+def test_send_reaches_every_node_when_its_step_is_bound(slurm: SshNetwork) -> None:
+    _, first, (second,) = slurm
+    (first.directory / "model").write_text("weights")
+    # These nodes would ignore a valid mask, but srun fails if it reads an invalid one.
+    (first.directory / "job.sh").write_text(
+        "#!/bin/sh\n"
+        "export SLURM_CPU_BIND=invalid SLURM_MEM_BIND=invalid SLURM_DISTRIBUTION=invalid\n"
+        "gossipcache send model --slurm --no-install --to /tmp/bound\n"
+    )
+    job = first.run(
+        "env", f"PATH={Path(sys.executable).parent}:{os.defpath}",
+        "sbatch", "--wait", "--nodes=2", "--output=log", "job.sh",
+        exit_code=None, timeout_s=JOB_TIMEOUT_S,
+    )  # fmt: skip
+
+    assert job.returncode == 0, (first.directory / "log").read_text()
+    for node in (first, second):
+        assert node.run("cat", "/tmp/bound/model").stdout == "weights"
