@@ -97,6 +97,11 @@ def _encode_digest(hasher: Hasher) -> str:
     return b64encode(hasher.digest()).decode()
 
 
+def is_empty_checksum(name: str, value: str) -> bool:
+    """Return whether the header `name` with `value` is the checksum of an empty body."""
+    return name in CHECKSUM_HEADERS and value == _encode_digest(CHECKSUM_FACTORIES[name]())
+
+
 class ChecksumVerifier:
     """A verifier for the checksums that a request sends in its headers or trailers.
 

@@ -98,3 +98,22 @@ def test_other_site_is_refused_when_gateway_has_no_tokens(gateways: Gateways) ->
     for response in (one("OPTIONS", url, headers=PREFLIGHT), one("PUT", url, b"", CROSS_SITE)):
         assert response.status == 403
         assert "access-control-allow-origin" not in response.headers
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("query", "headers", "status"),
+    [
+        ("x-amz-checksum-crc32=AAAAAA%3D%3D&x-amz-sdk-checksum-algorithm=CRC32", {}, 200),
+        ("X-Amz-Checksum-Crc64nvme=AAAAAAAAAAA%3D", {}, 200),
+        ("x-amz-checksum-crc32=AAAAAQ%3D%3D", {}, 400),
+        ("x-amz-checksum-crc32=AAAAAA%3D%3D", {"x-amz-checksum-crc32": "AAAAAA=="}, 400),
+    ],
+)
+def test_put_ignores_only_the_checksum_of_an_empty_body_in_its_query(
+    gateways: Gateways, tmp_path, query, headers, status
+) -> None:
+    one, _ = gateways
+    path = f"/s3/browser/{tmp_path.name}"
+    assert one("PUT", f"{path}?{query}", b"data", headers).status == status
+    assert (one("GET", path).body == b"data") == (status == 200)
