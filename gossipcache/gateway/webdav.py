@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from gossipcache.errors import (
     Conflict,
     EntryNotFound,
+    GossipcacheError,
     NotFound,
     NotPermitted,
     PreconditionFailed,
@@ -185,12 +186,11 @@ class WebDavFrontend(Frontend):
                 f"cannot delete {path!r}: it is a directory",
                 f"run {format_command('delete', path)} to delete all of it",
             )
-        if not is_in_build_cache(path) and await self._lister.has_entries(f"{path}/"):
-            raise Conflict(
-                f"cannot delete {path!r}: it is a folder",
-                "end the URL with a slash to delete every file in it",
-            )
-        raise make_no_such_file_error(path)
+        folder = f"{path}/"
+        is_known = folder in self._emptied or await self.objects.find(TaskQuery(folder))
+        if not is_known and (is_in_build_cache(path) or not await self._lister.has_entries(folder)):
+            raise make_no_such_file_error(path)
+        await self._delete_collection(exchange, folder)
 
     def _keep_parents(self, path: str) -> None:
         for parent in list_parent_names(path):
@@ -203,7 +203,10 @@ class WebDavFrontend(Frontend):
         self._keep_parents(folder.removesuffix("/"))
 
     async def _delete_collection(self, exchange: Exchange, folder: str) -> None:
-        """Delete the files in a folder (RFC 4918, 9.6.1), unless it overlaps a directory."""
+        """Delete the files in a folder (RFC 4918, 9.6.1), unless it overlaps a directory.
+
+        A URL without a slash (RFC 4918, 5.2) deletes only a folder that has no files.
+        """
         headers = exchange.request.headers
         # An unset variable in `run/$STEP/` must not select all of `run/`.
         if exchange.request.target.partition("?")[0].endswith("//"):
@@ -219,6 +222,12 @@ class WebDavFrontend(Frontend):
                 "delete its files one by one",
             )
         entries = list(filter(has_path, await self._list_untagged(folder)))
+        has_files = any(not entry.name.endswith("/") or entry.size for entry in entries)
+        if has_files and not exchange.request.has_trailing_slash:
+            raise Conflict(
+                f"cannot delete {folder.removesuffix('/')!r}: it is a folder",
+                "end the URL with a slash to delete every file in it",
+            )
         directories = [entry.name for entry in entries if entry.kind == "tree"]
         for path in (folder.removesuffix("/"), *directories):
             await self._paths.check_no_directory(path)
@@ -244,15 +253,23 @@ class WebDavFrontend(Frontend):
             raise NotPermitted(f"cannot copy {source!r} onto itself", "change the Destination")
         signed = await self.objects.find(request.task, is_path=True)
         if signed is not None and (signed.manifest.cid, signed.manifest.kind) == (source, "tree"):
+            await self._check_hides_no_folder(request)
             await self.objects.copy(request)
         elif signed is None or exchange.request.has_trailing_slash:
             await self._copy_collection(request, headers.get("depth", "infinity"))
         else:
             check_not_folder_name(destination)
+            await self._check_hides_no_folder(request)
             await self._copy_file(request)
         if request.move:
             self._forget_folder(f"{source}/")
         await exchange.respond(201)
+
+    async def _check_hides_no_folder(self, request: CopyRequest) -> None:
+        """Refuse a new name that a folder has, because a client would no longer find that."""
+        is_new = await self.objects.find(TaskQuery(request.to_name), is_path=True) is None
+        if is_new and await self._lister.has_folder(request.to_name):
+            raise _make_exists_error(request)
 
     async def _copy_collection(self, request: CopyRequest, depth: str) -> None:
         """Copy or move each entry of a folder to a new one. rclone renames a folder this way."""
@@ -266,9 +283,7 @@ class WebDavFrontend(Frontend):
             raise NotPermitted(f"cannot copy {source!r} into itself", "change the Destination")
         file = await self._paths.find(request.to_name)
         if file or await self._lister.has_folder(request.to_name):
-            # With `Overwrite: T`, RFC 4918 would have us delete all that is there.
-            error_type = PreconditionFailed if request.if_digest else Conflict
-            raise error_type(f"cannot create the folder {target!r}: it exists", "delete it first")
+            raise _make_exists_error(request)
         await copy_folder(self.objects, entries, request)
 
     async def _list_untagged(self, folder: str) -> list[ClusterEntry]:
@@ -340,6 +355,12 @@ class WebDavFrontend(Frontend):
         is_stored = await self._lister.has_folder(directory.removesuffix("/"))
         if not is_stored and directory not in self._emptied:
             raise NotFound(f"no such folder: {directory!r}", "check the path")
+
+
+def _make_exists_error(request: CopyRequest) -> GossipcacheError:
+    # With `Overwrite: T`, RFC 4918 would have us delete all that is there.
+    error_type = PreconditionFailed if request.if_digest else Conflict
+    return error_type(f"cannot create {request.to_name!r}: it exists", "delete it first")
 
 
 def _is_above_prefix(directory: str) -> bool:

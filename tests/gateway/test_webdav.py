@@ -5,6 +5,7 @@ import http.client
 import os
 import select
 from contextlib import closing
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -216,6 +217,39 @@ def test_folder_is_moved_only_to_unused_name(gateways: Gateways, tmp_path: Path)
     names = [entry.name.removeprefix("moved/") for entry in one.node.list("moved/")]
     assert names == ["file", "new/empty/", "new/file", "new/tree", "used/file"]
     one.node.delete("moved/")  # The test's second run uses the same names.
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["COPY", "MOVE"])
+def test_copy_is_refused_when_it_would_hide_a_folder(gateways: Gateways, tmp_path, method) -> None:
+    one, two = gateways
+    (tmp_path / "inner").write_bytes(b"data")
+    one.node.import_file(tmp_path, "hidden/tree")
+    for path in ("used/file", "file"):
+        one("PUT", f"/cache/hidden/{path}", b"data")
+    one("MKCOL", "/cache/hidden/empty/")
+    before = [entry.name for entry in one.node.list("hidden/")]
+    for source, target in product(("file", "tree"), ("used", "empty")):
+        for overwrite, status in (("F", 412), ("T", 409)):
+            headers = {"Destination": f"/cache/hidden/{target}", "Overwrite": overwrite}
+            assert two(method, f"/cache/hidden/{source}", headers=headers).status == status
+    assert [entry.name for entry in one.node.list("hidden/")] == before
+    one.node.delete("hidden/")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("top", ["bare", "build-cache/bare"])
+def test_delete_without_a_slash_removes_only_an_empty_folder(gateways: Gateways, top) -> None:
+    one, _ = gateways
+    for folder in ("made", "made/inner", "used"):
+        one("MKCOL", f"/cache/{top}/{folder}/")
+    for path in ("used/file", "emptied/file"):
+        one("PUT", f"/cache/{top}/{path}", b"data")
+    one("DELETE", f"/cache/{top}/emptied/file")
+    urls = [f"/cache/{top}/{name}" for name in ("made", "emptied", "used", "missing")]
+    assert [one("DELETE", url).status for url in urls] == [204, 204, 409, 404]
+    assert [one("PROPFIND", url).status for url in urls] == [404, 404, 207, 404]
+    assert one.node.read(f"{top}/used/file") == b"data"
 
 
 @pytest.mark.slow
