@@ -1,6 +1,7 @@
 """The core file commands besides `import`: `export`, `stat` and `delete`."""
 
 import socket
+import sys
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
@@ -15,7 +16,6 @@ from gossipcache.cli.options import (
     request_options,
     start_debug_log_if_requested,
     task_argument,
-    yes_option,
 )
 from gossipcache.cli.output import (
     format_address,
@@ -43,6 +43,7 @@ from gossipcache.errors import (
     EntryNotFound,
     FolderUnavailable,
     Interrupted,
+    UsageError,
 )
 from gossipcache.model.results import DeleteResult, ExportResult, PrefixDeleteResult, StatResult
 from gossipcache.model.units import (
@@ -190,7 +191,9 @@ def print_beside_content(
 @click.command(
     "delete",
     epilog=format_examples(
-        "delete model -t v2", "delete run-7/step-3/", "delete --prefix run-7/step- --keep-last 3"
+        "delete model -t v2",
+        "delete run-7/step-3/ --yes",
+        "delete --prefix run-7/step- --keep-last 3",
     ),
 )
 @task_argument("digest", "publisher", optional=True)
@@ -205,7 +208,7 @@ def print_beside_content(
     "-n", "--dry-run", is_flag=True, help="With --prefix, only show what would be deleted."
 )
 @request_options(DeleteRequest)
-@yes_option
+@click.option("-y", "--yes", is_flag=True, help="Do not prompt. A script needs it for a folder.")
 @no_start_option
 @global_options
 def delete_command(
@@ -215,7 +218,7 @@ def delete_command(
     prefix: str | None,
     keep_last: int | None,
     dry_run: bool,
-    may_prompt: bool,
+    yes: bool,
     **flags: Any,
 ) -> None:
     """Delete a file, directory or folder from all nodes.
@@ -223,28 +226,36 @@ def delete_command(
     A machine that is offline removes its copy when it returns. 'rm' is the same command.
 
     Checkouts returned by Cache.get() are removed too; exported files are not. On a terminal, the
-    command prompts before deleting a folder, or an entry that another node published.
+    command prompts before deleting a folder, or an entry that another node published. Outside a
+    terminal, it deletes a folder only with --yes.
 
     With --prefix, the command always prompts on a terminal. If the listing may be incomplete, it
-    deletes nothing and exits with code 5. For --keep-last, each tag of a name counts as one, and so
-    does each folder that the prefix selects, such as run-7/step-3/. They must be of one series.
-    What cannot be read now is kept, and does not count.
+    deletes nothing and exits with code 5.
+
+    --keep-last prunes the names that differ only in their numbers, such as run-7/step-3/, or the
+    tags of one name. It keeps the newest by number and by time. It also keeps other names, and what
+    cannot be read now.
     """
     if prefix is not None:
         if task is not None or flags["local"] or flags["force"]:
             raise click.UsageError("--prefix cannot be combined with NAME, --local or --force")
+        may_prompt = not yes and sys.stdin.isatty()
         _delete_prefix(options, prefix, keep_last or 0, dry_run, may_prompt, flags["timeout_s"])
         return
     if keep_last is not None or dry_run:
         raise click.UsageError("--keep-last and --dry-run require --prefix")
     if task is None:
         raise click.UsageError("missing argument 'NAME'")
-    _delete_task(options, DeleteRequest(task, **flags), may_prompt)
+    _delete_task(options, DeleteRequest(task, **flags), is_confirmed=yes)
 
 
-def _delete_task(options: GlobalOptions, request: DeleteRequest, may_prompt: bool) -> None:
+def _delete_task(options: GlobalOptions, request: DeleteRequest, *, is_confirmed: bool) -> None:
     def confirm(target: TaskQuery | Folder) -> None:
-        if may_prompt and not request.local:
+        if is_confirmed:
+            return
+        if not sys.stdin.isatty():
+            _refuse_folder(target)
+        elif not request.local:
             _confirm_delete(options.connect(), target)
 
     result = delete_name(options.connect, request, options.open_checkouts, confirm)
@@ -284,6 +295,8 @@ def _delete_prefix(
     lines = [f"{verb} {format_task_name(task)}" for task in result.deleted]
     lines += [f"kept {format_task_name(task)}" for task in result.kept]
     options.print_result(result, lines)
+    for warning in result.warnings:
+        options.warn(warning)
     if error is not None:
         raise error
     _note_pending_copies(options, result)
@@ -295,6 +308,16 @@ def _note_pending_copies(options: GlobalOptions, result: PrefixDeleteResult) -> 
     if result.pending:
         machines = format_count(len(result.pending), "machine")
         options.notify(f"note: the copies on {machines} will be removed later")
+
+
+def _refuse_folder(target: TaskQuery | Folder) -> None:
+    """Raise `UsageError` for a folder, which `run/$STEP` names if the variable is empty."""
+    if not isinstance(target, TaskQuery):
+        raise UsageError(
+            f"cannot delete {target.task.display_name}: it is a folder, and there is no terminal"
+            " to confirm that",
+            f"add --yes to delete its {format_count(len(target.entries), 'name')}",
+        )
 
 
 def _confirm_delete(client: ControlClient, task: TaskQuery | Folder) -> None:

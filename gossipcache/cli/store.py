@@ -1,7 +1,7 @@
 """Commands that list and maintain the cache: `ls`, `gc` and `verify`."""
 
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 
 import click
 
@@ -20,13 +20,13 @@ from gossipcache.cli.output import (
     format_table,
     format_task_name,
 )
-from gossipcache.client.commands.spread_listing import list_with_spread_files
+from gossipcache.client.commands.name_lookup import find_enclosing_directories
 from gossipcache.client.transport.api import ControlClient
-from gossipcache.errors import IntegrityError, PartialFailure, from_code
+from gossipcache.errors import IntegrityError, PartialFailure, UsageError, from_code
+from gossipcache.model.hints import format_command
 from gossipcache.model.results import (
     ClusterEntry,
     ClusterTasks,
-    DirectoryFile,
     DiskUsage,
     GcResult,
     UsageRow,
@@ -76,6 +76,7 @@ def ls_command(
     is counted once.
 
     With --files, PREFIX is the complete name of a directory. Only its listing is downloaded.
+    A PREFIX that leads into a directory, such as model/, lists its files in the same way.
 
     With --totals, the rows are summed by the first folder after PREFIX, over all tags. Repeat the
     command with a folder as PREFIX to look inside. The table has the 20 largest; --json has all.
@@ -86,11 +87,7 @@ def ls_command(
         raise click.UsageError("--tag requires --files")
     client = options.connect()
     if files:
-        found = client.send(FilesRequest(TaskQuery(prefix, tag)))
-        if totals:
-            _print_totals(options, (SizedName(file.path, tag, file.size) for file in found), "")
-        else:
-            _print_files(options, found, prefix)
+        _list_files(options, TaskQuery(prefix.removesuffix("/"), tag), "", totals=totals)
     elif local:
         usage = client.send(UsageRequest(prefix))
         if totals:
@@ -99,13 +96,48 @@ def ls_command(
         else:
             _print_usage(options, client, usage, prefix)
     else:
-        listing = list_with_spread_files(client, prefix)
-        if totals:
+        listing = client.list_with_mirrored(prefix)
+        if directory := _find_directory(client, listing, prefix):
+            _list_files(options, directory, prefix[len(directory.cid) + 1 :], totals=totals)
+        elif totals:
             rows = (SizedName(entry.name, entry.tag, entry.size) for entry in listing.entries)
             _print_totals(options, rows, prefix)
         else:
             _print_cluster_listing(options, listing, prefix)
         _check_listing_is_complete(listing)
+
+
+def _find_directory(client: ControlClient, listing: ClusterTasks, prefix: str) -> TaskQuery | None:
+    """Return the directory that `prefix` leads into, if no entry starts with it."""
+    if listing.entries or listing.silent:
+        return None
+    found = find_enclosing_directories(client, prefix, strict=False)
+    if not found:
+        return None
+    name, tags = found[0].name, [entry.tag for entry in found]
+    if len(tags) > 1 and "" not in tags:
+        command = format_command("ls --files", name, tag=tags[0])
+        raise UsageError(
+            f"cannot list {prefix!r}: the directory has the tags {format_truncated_list(tags)}",
+            f"choose one, as in {command}",
+        )
+    return TaskQuery(name, min(tags))
+
+
+def _list_files(options: GlobalOptions, directory: TaskQuery, start: str, *, totals: bool) -> None:
+    """Print the files of a directory whose paths begin with `start`."""
+    files = options.connect().send(FilesRequest(directory))
+    selected = [file for file in files if file.path.startswith(start)]
+    if totals:
+        sizes = (SizedName(file.path, directory.tag, file.size) for file in selected)
+        _print_totals(options, sizes, start)
+        return
+    rows = [(file.path, format_size(file.size)) for file in selected]
+    options.print_result({"files": selected}, format_table(("PATH", "SIZE"), rows))
+    if not files:
+        options.notify(f"{directory.cid!r} is a single file or an empty directory")
+    elif not selected:
+        options.notify(f"no files of {directory.cid!r} start with {start!r}")
 
 
 def _print_totals(
@@ -123,13 +155,6 @@ def _print_usage(
     rows = [*map(_format_usage_row, usage.rows), total]
     entries = client.send(LocalListRequest(prefix)) if options.is_json else ()
     options.print_result(usage, format_table(header, rows), entries=entries)
-
-
-def _print_files(options: GlobalOptions, files: Sequence[DirectoryFile], name: str) -> None:
-    rows = [(file.path, format_size(file.size)) for file in files]
-    options.print_result({"files": files}, format_table(("PATH", "SIZE"), rows))
-    if not rows:
-        options.notify(f"{name!r} is a single file or an empty directory")
 
 
 def _print_cluster_listing(options: GlobalOptions, listing: ClusterTasks, prefix: str) -> None:

@@ -234,7 +234,9 @@ def test_delete_removes_the_entries_of_the_tag(run: RunCli, cache: Cache) -> Non
     for missing in ("run/3", "run/3//", "run//", "run/3/a/"):
         assert run("delete", missing).code == EntryNotFound.exit_code
     assert run("delete", "run/3/", "--digest", "blake3:00").code == UsageError.exit_code
-    assert len(run("--json", "delete", "run/3/").json["deleted"]) == len(FILES)
+    for options in ((), ("--local", "--force")):  # There is no terminal.
+        assert "--yes" in run("--json", "delete", "run/3/", *options).error["hint"]
+    assert len(run("--json", "delete", "run/3/", "--yes").json["deleted"]) == len(FILES)
     assert [entry.name for entry in cache.list()] == ["run/3/tagged", "run/30/a"]
     assert not path.exists()
     assert [entry.name for entry in cache.delete("run/3/", "v1").deleted] == ["run/3/tagged"]

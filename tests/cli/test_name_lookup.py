@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from gossipcache.errors import Conflict, EntryNotFound
+from gossipcache.errors import Conflict, UsageError
 from gossipcache.model.hints import COMMAND_PATTERN
 from tests.cli.conftest import RunCli
 from tests.embedded import EmbeddedDaemon
@@ -26,7 +26,7 @@ def model(daemon: EmbeddedDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 def test_reads_ignore_trailing_slash_but_delete_does_not(
     run: RunCli, daemon: EmbeddedDaemon
 ) -> None:
-    assert run("delete", "model/").code == EntryNotFound.exit_code
+    assert run("delete", "model/").code == UsageError.exit_code
     assert run("--json", "stat", "model/").json["name"] == "model"
     assert daemon.cache.stat("model/").name == "model"
     assert run("export", "model/").code == 0
@@ -69,3 +69,17 @@ def test_conflict_advises_delete_only_for_directory(run: RunCli) -> None:
     file = run("export", "model/inner/weights", "model/inner/weights")
     assert directory.code == file.code == Conflict.exit_code
     assert ("--delete" in directory.err, "--delete" in file.err) == (True, False)
+
+
+@pytest.mark.both_kinds
+def test_ls_shows_the_files_of_a_directory_that_its_prefix_leads_into(
+    run: RunCli, daemon: EmbeddedDaemon
+) -> None:
+    files = run("--json", "ls", "--files", "model").json
+    assert [file["path"] for file in files["files"]] == ["inner/weights"]
+    daemon.cache.copy("model", "tagged", to_tag="v1")
+    for prefix in ("model/", "model/inner/w", "tagged/"):
+        assert run("--json", "ls", prefix).json == files
+    assert run("--json", "ls", "model/other").json == {"files": []}
+    daemon.cache.copy("model", "tagged", to_tag="v2")
+    assert "ls --files -t v1 tagged" in run("--json", "ls", "tagged/").error["hint"]

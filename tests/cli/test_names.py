@@ -193,7 +193,7 @@ def test_delete_prefix_counts_each_selected_folder_once(
         return [task["name"].removeprefix("job/step-") for task in run(*command).json["deleted"]]
 
     assert plan("job/", 0) == names
-    assert plan("job/", 1) == ["1/a", "3/a", "3/sub/b", "4"]
+    assert plan("job/", 1) == ["1/a", "3/a", "3/sub/b"], "4 is the highest, and 2 the latest"
     assert plan("job", 1) == []
     refused = run("--json", "delete", "--prefix", "job/step-2/", "--keep-last", "1", "-n")
     assert refused.error["code"] == "usage", "the files of one checkpoint are no series"

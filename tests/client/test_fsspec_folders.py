@@ -127,4 +127,4 @@ def test_keep_last_does_not_count_empty_folder(files, node):
         files.pipe(f"run/{step}/weights", b"1")
     files.makedirs("run/3")
     node.delete_prefix("run/", keep_last=1)
-    assert list_names(node) == ["run/2/", "run/2/weights"]
+    assert list_names(node) == ["run/", "run/2/", "run/2/weights"]

@@ -31,7 +31,7 @@ cache.export("data", os.devnull)
 cache.export_files([("folder/file", "file")])
 cache.get("folder/")
 cache.get("spread/")
-assert cache.list("spread/")
+assert not cache.list("missing/")
 cache.get_or_create("created", pathlib.Path.mkdir)
 assert "trio" not in sys.modules
 """

@@ -49,63 +49,76 @@ def test_keep_last_does_not_count_image_that_was_pushed_by_digest(
         "9 10 11",
         "step-9/a step-10/b step-11",
         "e9 e10 e100",
-        "500 10k 1M",
-        "epoch=9-loss=0.25.ckpt epoch=10-loss=-1e-05.ckpt epoch=10-loss=2-v1.ckpt",
-        "v1.9 v1.10.0-rc1 v2.0.0.dev3",
-        "2026-12-31 2027-01-01T08:00:00Z 2027-01-02T08:00:00+01:00",
-        "db-31Dec2026.sql db-01Jan2027.sql db-2027-February-01.sql",
-        "sunday monday tuesday",
-        "0330-CET 0331-CEST 0401-CEST",
-        "a3f9c2e/bin 1234567/bin deadbee/bin",
-        "app-0fa1.tar app-beef.tar app-9912.tar",
-        "f47ac10b-58cc-4372-a567-0e02b2c3d479 1e4d-abcd-ef00 00000000-face-4000-8000-123456789012",
-        "run-3kx9zq1m run-kxqzmwpa run-p0o8uuw7",
-        "x_9Qk-Zr2w Ab-c3D_efG -0aZ_yy8Tq",
-        "model@v1 model@stable model@latest",
-        "v1.0.0 v1.0.0-2-g12ab9f0 v1.1.0-1-gbeef123",
-        "1.0.0 1.1.0-beta 1.1.0",
-        "loss=0.5.pt loss=nan.pt loss=0.4.pt",
-        "rank-0-step-1.pt rank-0-step-2.pt rank-0-step-3.pt",
-        "main.tar dev.tar fix.tar",
-        "main/model.bin dev/model.bin fix/model.bin",
+        "epoch=9-step=900.ckpt epoch=10-step=1000.ckpt epoch=11-step=1100.ckpt",
+        "epoch=9-loss=0.5.ckpt epoch=10-loss=0.25.ckpt epoch=11-loss=2.ckpt",
+        "v1.9 v1.10.0 v2",
+        "2026-12-31 2027-01-01T08:00:00 2027-01-01T09:00:00",
+        "db-20261231_2300.sql db-20270101_0800.sql db-20270101_0900.sql",
+        "model@v9 model@v10 model@v11",
     ],
 )
 def test_keep_last_deletes_oldest_when_names_are_one_series(names: str) -> None:
     series = [f"run/{name}" for name in names.split()]
     assert plan(series, "run/", 2) == series[:1]
+    assert plan(series[::-1], "run/", 1) == series[1:2]  # The last by time, and by number, stay.
+
+
+@pytest.mark.parametrize("tags", ["9f3a a1b2c 0c0d", "old stable latest"])
+def test_keep_last_goes_by_time_when_tags_have_no_order(tags: str) -> None:
+    series = [f"model@{tag}" for tag in tags.split()]
+    assert plan(series, "model", 1) == series[:2]
+
+
+@pytest.mark.parametrize(
+    ("prefix", "names", "deleted"),
+    [
+        ("step-", "step-1/a step-2/a step-2-best/a step-3/a", "step-1/a"),
+        ("step-", "step-1-best/a step-2-best/a step-3-best/a step-4/a", ""),
+        ("step-", "step-1-best.pt step-2-best.pt step-3.pt step-4.pt step-5.pt", "step-3.pt"),
+        ("step-", "step-1.pt step-1.pt.bak step-2.pt step-3.pt", "step-1.pt"),
+        ("step-", "step-2-gpu0.pt step-2-gpu1.pt step-2-gpu2.pt", ""),
+        ("step-", "step-2-0.pt step-2-1.pt step-2-2.pt", ""),
+        ("s", "s1-g0 s1-g1 s2-g0 s2-g1 s3-g0 s3-g1", "s1-g0 s1-g1"),
+        ("", "config.yaml notes2.txt step-1/a step-2/a step-3/a latest logs/1.csv", "step-1/a"),
+        ("", "config.yaml step-1/a latest logs/1.csv", ""),
+        ("", "epoch=1.ckpt epoch=2.ckpt epoch=3.ckpt last.ckpt", "epoch=1.ckpt"),
+        ("", "model@v1 model@v2 model@v3 readme", "model@v1"),
+        ("resnet50-", "resnet50-1 resnet50-2 resnet50-3", "resnet50-1"),
+        ("2027-", "2027-01-01 2027-01-02 2027-01-03", "2027-01-01"),
+        ("run-7", "run-7/a run-70/a run-71/a", ""),
+    ],
+)
+def test_keep_last_keeps_what_is_not_an_old_version(prefix: str, names: str, deleted: str) -> None:
+    mixed = [f"run/{name}" for name in names.split()]
+    assert plan(mixed, f"run/{prefix}", 2) == [f"run/{name}" for name in deleted.split()]
 
 
 @pytest.mark.parametrize(
     ("names", "better"),
     [
-        ("config.yaml step-1/a step-2/a latest logs/1.csv", "run/step-"),
-        ("step-1/a latest", "run/step-"),
         ("model-1.pt model-2.pt model-3.pt optim-1.pt optim-2.pt", "run/model-"),
-        ("epoch=1.ckpt epoch=2.ckpt last.ckpt", "run/epoch="),
-        ("checkpoints/1/a checkpoints/2/a logs/out", "run/checkpoints/"),
-        ("app-a3f9c2e app-0b1d2c3 readme", "run/app-"),
-        ("model@v1 model@v2 readme", "run/model"),
-        ("config.yaml 1/a 2/a latest logs/1.csv", None),
-        ("a3f9c2 0b1d2c latest", None),
-        ("2027-01-01/a 2027-01-02/a current/a", None),
+        ("0/a 1/a step-1/a step-2/a", "run/step-"),
+        ("model@v1 model@v2 notes@v1 notes@v2", "run/model"),
+        ("resnet50-step-1 resnet50-step-2", "run/resnet50-step-"),
+        ("rank-0-step-1.pt rank-1-step-1.pt", "run/rank-0-step-"),
+        ("model-00001-of-00002.bin model-00002-of-00002.bin", "run/model-00001-of-"),
         ("step-1.pt step-1.json step-2.pt step-2.json", None),
+        ("app-a3f9c2e app-0b1d2c3 app-deadbee", None),
+        ("main.tar dev.tar", None),
         ("config.yaml latest best/a", None),
-        ("weights latest config README", None),
-        ("checkpoints/step-1/a logs/step-1/a", "run/checkpoints/step-"),
-        ("checkpoints/config.json checkpoints/model.pt logs/config.json", None),
-        ("step-1-rank-0.pt step-1-rank-1.pt step-2-rank-0.pt", None),
-        ("model-00001-of-00002.safetensors model-00002-of-00002.safetensors", None),
+        ("checkpoints/step-1/a logs/step-1/a", None),
     ],
 )
-def test_keep_last_refuses_when_names_are_not_one_series(names: str, better: str | None) -> None:
+def test_keep_last_refuses_when_the_series_is_unclear(names: str, better: str | None) -> None:
     mixed = [f"run/{name}" for name in names.split()]
     with pytest.raises(UsageError) as raised:
         plan(mixed, "run/", 1)
     assert plan(mixed, "run/", 0) == mixed
+    assert plan(mixed, "run/", len(mixed)) == []
     if better is None:
-        assert "such as" not in raised.value.hint
+        assert "prefix" not in raised.value.hint
     else:
-        assert raised.value.hint.endswith(repr(better))
+        assert repr(better) in raised.value.hint
         selected = [name for name in mixed if name.startswith(better)]
         assert plan(selected, better, 1) == selected[:-1]
 

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from gossipcache.client.commands.name_lookup import (
     Connect,
+    check_not_in_directory,
     explain_miss,
     find_deletion_target,
     find_target,
@@ -130,6 +131,7 @@ def delete_name(
         result = connect().send(replace(request, task=found))
     except EntryNotFound as error:
         if found.cid.endswith("/") and not request.local:  # The folder may have another tag.
+            check_not_in_directory(connect(), found.cid)
             explain_miss(connect, found, error)
         raise
     open_checkouts().remove_task(found)

@@ -7,15 +7,14 @@ from contextlib import contextmanager, suppress
 from msgspec.structs import replace
 
 from gossipcache.client.transport.api import ControlClient
-from gossipcache.errors import Conflict, EntryNotFound, GossipcacheError, NotFound, UsageError
+from gossipcache.errors import Conflict, EntryNotFound, GossipcacheError, UsageError
 from gossipcache.model.hints import format_command
 from gossipcache.model.ids import encode_task_name
-from gossipcache.model.results import ResolveResult
+from gossipcache.model.results import ClusterEntry, ResolveResult
 from gossipcache.requests import (
     CopyRequest,
     ListRequest,
     ResolveRequest,
-    StatRequest,
     StatusRequest,
     TaskQuery,
 )
@@ -47,17 +46,13 @@ def find_target(connect: Connect, task: TaskQuery) -> TaskQuery | Folder:
 
 
 def find_deletion_target(connect: Connect, task: TaskQuery) -> TaskQuery | Folder:
-    """Like `find_target`, but prefer an entry that hides a folder, and do not drop the slash.
-
-    Only a spread directory may have a slash, as it had when `import --spread` created a folder.
-    """
+    """Like `find_target`, but prefer an entry that hides a folder, and do not drop the slash."""
     encode_task_name(task.cid, "")
     if not task.cid.endswith("/"):
         return task
     folder = list_folder(connect(), task)
     if not folder.entries:
-        stripped = strip_slash(task)
-        return stripped if find_spread_directory(connect(), task) == stripped.cid else task
+        return task
     if any(entry.name == task.cid for entry in folder.files):
         return task
     check_unconstrained(task)
@@ -107,17 +102,31 @@ def try_resolve(client: ControlClient, task: TaskQuery) -> ResolveResult | None:
     return None
 
 
-def find_spread_directory(client: ControlClient, prefix: TaskQuery) -> str | None:
-    """Return the spread directory whose name, with a slash, starts `prefix`. It may be lost.
+def find_enclosing_directories(
+    client: ControlClient, prefix: str, *, strict: bool
+) -> list[ClusterEntry]:
+    """Return the directory with the longest name that `prefix` leads into, once for each tag.
 
-    We try the shortest name first, so that none is looked up as a path inside a directory.
+    Only a listing finds every tag. It has a name before all others that start with it.
     """
-    for end in (at for at, char in enumerate(prefix.cid) if at and char == "/"):
-        with suppress(NotFound, UsageError):
-            found = client.send(StatRequest(TaskQuery(prefix.cid[:end], prefix.tag), holders=False))
-            if found.kind == "tree":
-                return found.name if found.is_spread else None
-    return None
+    ends = [at for at, char in enumerate(prefix) if at and char == "/"]
+    for name in (prefix[:end] for end in reversed(ends)):
+        page = client.send(ListRequest(name, all=True, strict=strict))
+        found = [entry for entry in page.entries if (entry.name, entry.kind) == (name, "tree")]
+        if found:
+            return found
+    return []
+
+
+def check_not_in_directory(client: ControlClient, prefix: str) -> None:
+    """Raise `UsageError` if a deletion under `prefix` would seem to succeed, and delete nothing."""
+    for directory in find_enclosing_directories(client, prefix, strict=True):
+        delete = format_command("delete", directory.name, tag=directory.tag)
+        raise UsageError(
+            f"cannot delete the names that start with {prefix!r}: {directory.name!r} is an imported"
+            " directory, which is deleted only as a whole",
+            f"run {delete} to delete all of it",
+        )
 
 
 @contextmanager

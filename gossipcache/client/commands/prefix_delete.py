@@ -10,6 +10,7 @@ from gossipcache.client.commands.batches import (
     run_concurrently,
     run_remaining,
 )
+from gossipcache.client.commands.name_lookup import check_not_in_directory
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import (
     Conflict,
@@ -37,7 +38,7 @@ from gossipcache.requests import (
     ResolveRequest,
     TaskQuery,
 )
-lazy from gossipcache.client.commands.retention import select_kept
+lazy from gossipcache.client.commands.retention import select_pruned
 
 _Outcome = list[str] | GossipcacheError
 """The nodes that have yet to drop their copies of a deleted entry, or why it has stayed."""
@@ -50,11 +51,17 @@ def plan_deletion(client: ControlClient, prefix: str, keep_last: int) -> PrefixD
     if keep_last < 0:
         raise UsageError(f"invalid number of entries to keep: {keep_last}", "pass 0 or more")
     listing = client.list_cluster_tasks(prefix, strict=True)
+    if not listing.entries:
+        check_not_in_directory(client, prefix)
     tasks = sorted(listing.entries, key=lambda task: task.last_change)
-    spared = select_kept(client, tasks, prefix, keep_last)
-    deleted = tuple(task for task in tasks if task not in spared)
-    kept = tuple(task for task in tasks if task in spared)
-    return PrefixDeleteResult(deleted, kept, dry_run=True, degraded=listing.degraded)
+    selected, warnings = set(tasks), tuple[str, ...]()
+    if keep_last:
+        selected, warnings = select_pruned(client, tasks, prefix, keep_last)
+    deleted = tuple(task for task in tasks if task in selected)
+    kept = tuple(task for task in tasks if task not in selected)
+    return PrefixDeleteResult(
+        deleted, kept, dry_run=True, degraded=listing.degraded, warnings=warnings
+    )
 
 
 def run_deletion(
@@ -91,6 +98,7 @@ def run_deletion(
         dry_run=False,
         degraded=plan.degraded,
         pending=_confirm(client, deleted, holders, timeout_s),
+        warnings=plan.warnings,
     )
     if not errors:
         return result, None

@@ -1,66 +1,149 @@
-"""Tell whether names are one series: whether they differ only in numbers, dates or hashes.
+"""Find the series among names, and the version of each. Nothing here does any I/O.
 
-The *shape* of a name is what remains without those, so `step-9` and `step-10` have one shape, and
-`latest` has another. Nothing here does any I/O.
+Names that differ only in their numbers are a *series*, and those that share their first number are
+one *version*. The tags of one name are a series too, and each is a version. The *shape* of a name
+is what remains without its numbers: `step-9` and `step-10` have one shape, and `latest` has none.
 """
 
 import re
-from collections.abc import Collection
+from collections import Counter, defaultdict
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
 
-MIN_RANDOM_ID_CHARS = 6
-_VARIABLE = "\0"
-"""Stands for a number, a date or a hash in a shape. No name has this character."""
+from gossipcache.errors import UsageError
+from gossipcache.model.units import format_truncated_list
 
-_MONTHS = "january february march april may june july august september october november december"
-_WEEKDAYS = "monday tuesday wednesday thursday friday saturday sunday"
-_DATE_WORDS = "|".join(f"{word[:3]}(?:{word[3:]})?" for word in f"{_MONTHS} {_WEEKDAYS}".split())
-_NUMBER_PATTERN = re.compile(rf"\d+|(?<![a-z])(?:{_DATE_WORDS}|nan|inf)(?![a-z])", re.IGNORECASE)
-_HASH_PATTERN = re.compile(r"(?<![a-z\d])g?[a-f\d]{4,}(?![a-z\d])", re.IGNORECASE)
-"""`git describe` puts a `g` before its hash."""
-_JOINER = r"[-_.:+, ]*(?:T|e|v|a|b|rc|alpha|beta|dev|post|[A-Z]{2,3}T)?[-_.:+, ]*"
-"""What stands between the parts of one date, float or version, as in `1e-05` or `1.2-rc1`."""
-_UNIT = r"(?:[-_ ]?(?:[AaPp][Mm]|[kKMBZ]|alpha|beta|rc|dev|UTC|[A-Z]{2,3}T)(?![A-Za-z]))?"
-"""What may follow a number in only some names, as in `500` and `10k`, or `CET` and `CEST`."""
-_COMPOUND_PATTERN = re.compile(rf"-?{_VARIABLE}(?:{_JOINER}{_VARIABLE})*{_UNIT}")
-_SHARD_PATTERN = re.compile(r"(?<![a-z])(?:rank|shard|part)[-_=]?\d+|\d+-of-\d+", re.IGNORECASE)
-_RANDOM_PATTERN = re.compile(r"\d[A-Za-z]|[a-z][A-Z].*[a-z][A-Z]")
+_DATE = r"\d{4}(?P<dash>[-_]?)\d\d(?P=dash)\d\d(?:[-_T ]\d\d[-_:]?\d\d(?:[-_:]?\d\d)?)?(?!\d)"
+_NUMBER_PATTERN = re.compile(rf"{_DATE}|\d+(?:\.\d+)*", re.ASCII)
+"""An ISO date with its time is one number, and so is a version such as `1.10.0`."""
+_PLACEHOLDER = "\0"
+"""Stands for a number in a shape. No name has this character."""
+
+type Name = tuple[str, str]
+"""A name and its tag. That of a folder ends with a slash."""
 
 
-def is_series(names: Collection[str]) -> bool:
-    """Return whether `names` have one shape.
+@dataclass(frozen=True)
+class Version:
+    """What is kept or deleted as a whole."""
 
-    Only the other names tell whether `e100` is a hash or an epoch, so each reading gets its try.
+    names: tuple[Name, ...]
+    number: tuple[int, ...]
+    """Its place in the series, or empty if its name does not tell."""
+
+
+def find_versions(names: Collection[Name], prefix: str, count: int) -> list[Version]:
+    """Return the versions of the series among `names`, which all start with `prefix`.
+
+    Raises `UsageError` if there may be more than `count` versions, and we cannot tell which.
     """
-    if len({tuple(_SHARD_PATTERN.findall(name)) for name in names}) > 1:
-        return False  # The shards of a version do not replace each other.
-    if len(set(map(compute_shape, names))) <= 1:
-        return True
-    if len({compute_shape(_HASH_PATTERN.sub(_VARIABLE, name)) for name in names}) == 1:
-        return True
-    return _are_random_ids(names)
+    tag_counts = Counter(name for name, _ in names)
+    by_shape: defaultdict[str, list[Name]] = defaultdict(list)
+    for name, tag in sorted(names):
+        shape = name if tag_counts[name] > 1 else compute_shape(name, prefix)
+        if shape is not None:
+            by_shape[shape].append((name, tag))
+    candidates = [by_shape[shape] for shape in _omit_variants(by_shape)]
+    # A name that resembles no other, such as `notes2.txt`, is no rival of a series.
+    rivals = [members for members in candidates if len(members) > 1]
+    if len(rivals) == 1 or len(candidates) == 1:
+        return _group_versions(max(candidates, key=len), prefix, count)
+    most_versions = max(map(len, rivals), default=len(candidates or names))
+    if most_versions > count:
+        raise _make_series_error(rivals or candidates or [[name] for name in names], prefix, count)
+    return []
 
 
-def compute_shape(name: str) -> str:
-    """Return `name` with a placeholder for each number, version and date."""
-    return _COMPOUND_PATTERN.sub(_VARIABLE, _NUMBER_PATTERN.sub(_VARIABLE, name))
+def compute_shape(name: str, prefix: str) -> str | None:
+    """Return `name` with a placeholder for each number after `prefix`, or None if it has none."""
+    numbers = _find_numbers(name, prefix)
+    if not numbers:
+        return None
+    start = numbers[0].start()
+    return name[:start] + _NUMBER_PATTERN.sub(_PLACEHOLDER, name[start:].removesuffix("/"))
 
 
-def find_stem(name: str) -> str | None:
-    """Return what precedes the first number, date or hash in `name`, if it has one."""
-    matches = filter(None, (_NUMBER_PATTERN.search(name), _HASH_PATTERN.search(name)))
-    start = min((match.start() for match in matches), default=None)
-    return None if start is None else name[:start]
+def _find_numbers(name: str, prefix: str) -> list[re.Match[str]]:
+    """Return the numbers after `prefix`, including one that starts inside it."""
+    return [match for match in _NUMBER_PATTERN.finditer(name) if match.end() > len(prefix)]
 
 
-def _are_random_ids(names: Collection[str]) -> bool:
-    """Return whether the names differ in one field of a fixed width, such as a hash in base 64."""
-    if len(set(map(len, names))) > 1:
-        return False
-    varying = [at for at, column in enumerate(zip(*names, strict=True)) if len(set(column)) > 1]
-    fields = [name[varying[0] : varying[-1] + 1] for name in names]
-    # One word among hexadecimal hashes, such as `latest`, has the right width only by chance.
-    hash_count = sum(bool(_HASH_PATTERN.fullmatch(field)) for field in fields)
-    if 2 * hash_count >= len(fields):
-        return False
-    random_count = sum(bool(_RANDOM_PATTERN.search(field)) for field in fields)
-    return len(fields[0]) >= MIN_RANDOM_ID_CHARS and 2 * random_count >= len(fields)
+def _parse_number(text: str) -> tuple[int, ...]:
+    return tuple(map(int, re.findall("[0-9]+", text)))
+
+
+def _omit_variants(shapes: Collection[str]) -> list[str]:
+    """Omit the shapes that add text after the number, as `step-9-best.pt` does to `step-9.pt`.
+
+    Their count must not decide, because pruning soon leaves more of them than of the series.
+    """
+    plain: list[str] = []
+    for shape in sorted(shapes, key=len):
+        if not any(_is_variant(shape, other) for other in plain):
+            plain.append(shape)
+    return plain
+
+
+def _is_variant(shape: str, plain: str) -> bool:
+    stem, _, ending = shape.partition(_PLACEHOLDER)
+    plain_stem, _, plain_ending = plain.partition(_PLACEHOLDER)
+    remaining = iter(ending)
+    return stem == plain_stem and all(char in remaining for char in plain_ending)
+
+
+def _group_versions(series: Sequence[Name], prefix: str, count: int) -> list[Version]:
+    if len({name for name, _ in series}) == 1:
+        return _list_tags(series)
+    numbers = {member: _find_numbers(member[0], prefix) for member in series}
+    first_start = numbers[series[0]][0].start()
+    # In `gpu0-step-9`, the first number is not the version. We go by it only if the prefix ends
+    # there, or if every other number tells the names apart in the same way.
+    columns = zip(*numbers.values(), strict=True)
+    is_repeated = any(len({match[0] for match in column}) < len(series) for column in columns)
+    has_several = len(numbers[series[0]]) > 1
+    if has_several and is_repeated and first_start > len(prefix) and len(series) > count:
+        raise _make_number_error(series[0][0], prefix, count)
+    by_number: defaultdict[tuple[int, ...], list[Name]] = defaultdict(list)
+    for member, (first, *_) in numbers.items():
+        by_number[_parse_number(first[0])].append(member)
+    return [Version(tuple(members), number) for number, members in by_number.items()]
+
+
+def _list_tags(series: Sequence[Name]) -> list[Version]:
+    """Return a version for each tag. The digits of hashes have no order, unlike `v9` and `v10`."""
+    is_ordered = len({compute_shape(tag, "") for _, tag in series} - {None}) == 1
+    return [
+        Version(((name, tag),), _parse_number(tag) if is_ordered else ()) for name, tag in series
+    ]
+
+
+def _make_series_error(groups: Sequence[Sequence[Name]], prefix: str, count: int) -> UsageError:
+    examples = sorted(members[0][0] for members in groups)
+    stems = [_find_stem(members, prefix) for members in groups if len(members) > 1]
+    # A longer prefix helps only if it leaves out the other series.
+    better = [stem for stem in stems if sum(name.startswith(stem) for name in examples) == 1]
+    if better:
+        hint = f"use the prefix of one series: {' or '.join(map(repr, sorted(better)))}"
+    else:
+        folder = prefix[: prefix.rfind("/") + 1]
+        hint = f"give each version a folder like '{folder}step-1/', or a tag of one name"
+    names = format_truncated_list([repr(name) for name in examples])
+    return UsageError(
+        f"cannot keep the last {count} under {prefix!r}: {names} differ in more than their numbers",
+        hint,
+    )
+
+
+def _find_stem(series: Sequence[Name], prefix: str) -> str:
+    """Return what precedes the version in the names of a series."""
+    (name, _), (other, _), *_ = series
+    return name if name == other else name[: _find_numbers(name, prefix)[0].start()]
+
+
+def _make_number_error(example: str, prefix: str, count: int) -> UsageError:
+    stems = [example[: match.start()] for match in _find_numbers(example, prefix)]
+    choices = " or ".join(map(repr, stems))
+    return UsageError(
+        f"cannot keep the last {count} under {prefix!r}: {example!r} has several numbers",
+        f"end the prefix just before the number that counts the versions: {choices}",
+    )

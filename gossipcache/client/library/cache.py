@@ -33,13 +33,13 @@ from gossipcache.client.commands.import_.sources import choose_name
 from gossipcache.client.commands.maintenance import collect_garbage, collect_status
 from gossipcache.client.commands.name_lookup import (
     check_has_versions,
+    find_enclosing_directories,
     find_target,
     list_folder_tags,
     look_up_name,
 )
 from gossipcache.client.commands.once import UNLIMITED_SLOTS, get_or_create, move_output
 from gossipcache.client.commands.prefix_delete import delete_entries, plan_deletion
-from gossipcache.client.commands.spread_listing import list_with_spread_files
 from gossipcache.client.library.arguments import (
     AnyContent,
     AnyPath,
@@ -1282,14 +1282,17 @@ class Cache:
 
         Args:
             prefix: The start of the names. It must not be empty.
-            keep_last: The number of most recently written entries to keep. Each tag counts. A
-                folder that `prefix` selects, such as "run-7/step-3/", counts as one with all in it.
-                What cannot be read now is kept too, and does not count.
+            keep_last: The number of versions to keep, of the names that differ only in their
+                numbers, or of the tags of one name. A version stays if it is among the newest by
+                its number or by its time. A folder that `prefix` selects, such as "run-7/step-3/",
+                is one name. Other names stay, and the result's `warnings` says so. What cannot be
+                read now is kept too, and does not count.
             dry_run: Only report what would be deleted.
 
         Raises:
             TimedOut: If the listing may be incomplete. Nothing is deleted then.
-            UsageError: With `keep_last`, if the names are plainly not of one series.
+            UsageError: If `prefix` leads into an imported directory. With `keep_last`, also if it
+                is unclear which names are the series.
             PartialFailure: If only some of the entries could be deleted; see its `failures`.
         """
         client = self._clone()._start_call(timeout_s)  # An interrupt aborts it.
@@ -1353,8 +1356,7 @@ class Cache:
     ) -> tuple[ClusterEntry | LocalEntry, ...]:
         """List the entries of the whole cluster, sorted by name and tag.
 
-        Each mirrored model, image or bucket is one item of the kind "mirror". If `prefix` leads
-        into a spread directory, as "images/" does, each of its files is one item.
+        Each mirrored model, image or bucket is one item of the kind "mirror".
 
         Args:
             prefix: List only names that start with this string.
@@ -1362,11 +1364,22 @@ class Cache:
 
         Raises:
             TimedOut: If the listing may be incomplete, because too few schedulers respond.
+            UsageError: If `prefix` leads into an imported directory. `files` lists those.
         """
         client = self._start_call(timeout_s)
         if local:
             return client.send(requests.LocalListRequest(prefix))
-        return list_with_spread_files(client, prefix, strict=True).entries
+        entries = client.list_with_mirrored(prefix, strict=True).entries
+        if entries:
+            return entries
+        for directory in find_enclosing_directories(client, prefix, strict=True):
+            arguments = (directory.name, directory.tag) if directory.tag else (directory.name,)
+            raise UsageError(
+                f"cannot list the names that start with {prefix!r}: {directory.name!r} is an"
+                " imported directory, whose files are no entries",
+                f"call files({', '.join(map(repr, arguments))})",
+            )
+        return ()
 
     def usage(self, prefix: str = "", *, timeout_s: float | None = None) -> DiskUsage:
         """Measure everything that takes space on this node, and say why it is there.
