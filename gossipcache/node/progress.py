@@ -16,6 +16,7 @@ from gossipcache.model.results import (
 )
 from gossipcache.system.concurrency import run_with_background
 from gossipcache.system.env import Env
+from gossipcache.transfer.download.progress import DownloadTraffic
 
 PROGRESS_REPORT_INTERVAL_S = 0.25
 STALLED_REPORT_INTERVAL_S = 1.0
@@ -32,15 +33,46 @@ class ProgressTracker:
     def __init__(self, phase: str = "", total_bytes: int = 0) -> None:
         self.start_phase(phase, total_bytes)
         self.sources: dict[str, int] = {}
-        self.bytes_by_source = Counter[NodeId]()
-        self.saved_by_source = Counter[NodeId]()
+        self._downloads: dict[DownloadTraffic, None] = {}
+        self._direct_bytes = Counter[NodeId]()
         self.waits_for = ""
         """See `Progress.waits_for`. Use `set_waiting_for` to change it."""
         self._stalled_since = 0.0
         self.active_at = 0.0
         """When the command's download last advanced, or was waiting for its turn."""
         self.parent: ProgressTracker | None = None
-        """The tracker of a command that is stalled whenever this one is."""
+        """The tracker of a command that is stalled whenever this one is, and has its traffic."""
+
+    @property
+    def bytes_by_source(self) -> Counter[NodeId]:
+        """What each node has sent for the command so far."""
+        total = self._direct_bytes.copy()
+        for download in self._downloads:
+            total.update(download.bytes_by_source)
+        return total
+
+    @property
+    def saved_by_source(self) -> Counter[NodeId]:
+        total = Counter[NodeId]()
+        for download in self._downloads:
+            total.update(download.saved_by_source)
+        return total
+
+    def add_download(self, download: DownloadTraffic) -> None:
+        """Count all that a download receives, once, however often the command joins it."""
+        self._downloads[download] = None
+        if self.parent is not None:
+            self.parent.add_download(download)
+
+    def add_direct(self, source: NodeId, size_bytes: int) -> None:
+        """Count bytes that have arrived without a download."""
+        self._direct_bytes[source] += size_bytes
+        if self.parent is not None:
+            self.parent.add_direct(source, size_bytes)
+
+    def copy_traffic(self, other: ProgressTracker) -> None:
+        self._downloads |= other._downloads
+        self._direct_bytes += other._direct_bytes
 
     def start_phase(self, phase: str, total_bytes: int) -> None:
         self.phase, self.done_bytes, self.total_bytes = phase, 0, total_bytes

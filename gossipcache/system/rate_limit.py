@@ -26,6 +26,8 @@ class TokenBucket:
         self.rate = rate
         self.consumed = 0.0
         """Total tokens consumed so far. Pass an earlier value to `ready_at` as a watermark."""
+        self.newcomer_watermark = 0.0
+        """Where the last consumer that had no watermark got its first. The next waits for that."""
         self._burst = burst
         self._refilled = burst
         self._refilled_at: float | None = None

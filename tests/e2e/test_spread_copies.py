@@ -267,3 +267,16 @@ def test_calls_for_spread_folder_work_on_spread_directory(tmp_path: Path) -> Non
         assert {copy.state for copy in second.push("best/").copies} == {"complete"}
         second.delete("images")
         assert [entry.name for entry in second.list()] == ["best", "images-old/c0/0"]
+
+
+def count_received(node: LocalNode) -> float:
+    kinds = ("piece", "inline")
+    return sum(sum_metric([node], f'received_bytes_total{{kind="{kind}"}}') for kind in kinds)
+
+
+def test_export_counts_every_shard_that_it_downloads(tmp_path: Path) -> None:
+    with start_with_dataset(tmp_path / "source", 2) as (_, reader):
+        before = count_received(reader)
+        result = reader.export("images", tmp_path / "out")
+        received = count_received(reader) - before
+        assert result.network_bytes == received > SIZE / 4

@@ -15,6 +15,7 @@ from cachetools import TTLCache
 from gossipcache.errors import GossipcacheError
 from gossipcache.model.ids import BlobId, NodeId
 from gossipcache.node.fetch.inline_fetch import InlineFetcher
+from gossipcache.node.progress import ProgressTracker
 from gossipcache.protocol.blob import USUAL_PIECE_BYTES
 from gossipcache.protocol.manifest import Manifest
 from gossipcache.protocol.messages.records import MAX_TASKS_PER_MESSAGE
@@ -47,7 +48,7 @@ class MemberFetcher:
         )
 
     async def fetch(
-        self, reference: Reference, members: Sequence[TaskByteRange]
+        self, reference: Reference, members: Sequence[TaskByteRange], tracker: ProgressTracker
     ) -> list[bytes] | None:
         """Return the verified content of each file, or None if they have to be downloaded."""
         holders = self._holders.get(reference.blob_id)
@@ -61,6 +62,7 @@ class MemberFetcher:
             with suppress(GossipcacheError):  # An older node does not know the request.
                 contents = await self._fetch_from(holder, reference.blob_id, members)
                 if contents is not None:
+                    tracker.add_direct(holder, sum(map(len, contents)))
                     return contents
             if holder in holders:  # A concurrent read may have removed it.
                 holders.remove(holder)

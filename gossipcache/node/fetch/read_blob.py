@@ -158,7 +158,7 @@ class BufferedBlobReader:
 
     async def fetch_members(self, members: Sequence[TaskByteRange]) -> list[bytes] | None:
         """Get small files of a directory past the store, or None if `iter_range` must read them."""
-        contents = await self._member_fetcher.fetch(self.reference, members)
+        contents = await self._member_fetcher.fetch(self.reference, members, self.tracker)
         if contents is not None:
             self._read.policy.history.record_read(self._read.blob_id, sum(map(len, contents)))
         return contents

@@ -321,20 +321,23 @@ class SpreadReader:
         open_reader = partial(reader.open, fetch_all=fetch_all, needs_digest=False)
         async with AsyncExitStack() as stack:
             if not is_readahead:  # The reader that joins its download gets the totals.
-                stack.callback(self.count_traffic, reader.tracker)
+                stack.callback(self._add_sources, reader.tracker)
             try:
                 await open_reader(stack, bypass_store=bypass_store)
             except NoSpace:
                 await open_reader(stack, bypass_store=True)
             yield reader
 
-    def count_traffic(self, shard: ProgressTracker) -> None:
-        """Add what the reader of a shard, or of the head, has downloaded."""
-        tracker = self.tracker
-        tracker.bytes_by_source.update(shard.bytes_by_source)
-        tracker.saved_by_source.update(shard.saved_by_source)
-        for name, size_bytes in shard.sources.items():
-            tracker.sources[name] = tracker.sources.get(name, 0) + size_bytes
+    def count_head(self, head: ProgressTracker) -> None:
+        """Add what the reader of the head has downloaded, and report to that from now on."""
+        self.tracker.copy_traffic(head)
+        self._add_sources(head)
+        self.tracker.parent = head
+
+    def _add_sources(self, other: ProgressTracker) -> None:
+        sources = self.tracker.sources
+        for name, size_bytes in other.sources.items():
+            sources[name] = sources.get(name, 0) + size_bytes
 
     @contextmanager
     def _name_errors(self, shard: Shard) -> Iterator[None]:

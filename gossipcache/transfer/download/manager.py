@@ -439,9 +439,8 @@ class _SharedDownload:
                 raise errors[0]
         received = dict(self._progress.bytes_by_source)
         resumed_bytes = reference.size - self._received_bytes
-        return DownloadResult(
-            received, resumed_bytes, saved_by_source=self._progress.saved_by_source
-        )
+        traffic = self._progress.traffic or DownloadResult()
+        return DownloadResult(received, resumed_bytes, saved_by_source=traffic.saved_by_source)
 
     def _finish_callers(self, outcome: DownloadResult | BaseException) -> None:
         for caller in self._callers:

@@ -85,9 +85,10 @@ class DownloadProgress:
     bytes_by_source: Mapping[NodeId, int]
     waits_for: str = ""
     """The nodes that a stalled download is waiting for, or empty while pieces are arriving."""
-    saved_by_source: Mapping[NodeId, int] = field(default_factory=dict)
     busy_parent: NodeId | None = None
     """The parent at which the download is waiting for its turn. That is not a stall."""
+    traffic: DownloadTraffic | None = None
+    """The download's own counts, which go on rising if it outlasts its caller."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -216,6 +216,21 @@ def test_request_window_exceeds_bandwidth_delay_product_by_one(piece_s: float, o
     assert len(parent.requests) == owed
 
 
+def test_first_requests_of_several_downloads_share_the_rate_limit() -> None:
+    limiter = TokenBucket(PIECE / 100, burst=0.0)
+    blob = SwarmSimulation(1, {}).manifest.manifest.blob
+    cores = [DownloadCore(CONFIG, blob, BUDGET, random.Random(0), limiter) for _ in range(3)]
+    requests = []
+    for core in cores:
+        core.handle_event(StoreReady(0), 0.0)
+        core.handle_event(ParentsAssigned((A,)), 0.0)
+        core.handle_event(ChannelOpened(A, 0, 0.001), 0.0)
+        requests.append(requested_pieces(core.handle_event(ParentHasPieces(A, 0b1), 0.0)))
+    assert requests == [[0], [], []]
+    assert [requested_pieces(core.handle_timeout(100.0)) for core in cores[1:]] == [[0], []]
+    assert requested_pieces(cores[2].handle_timeout(200.0)) == [0]
+
+
 def test_next_piece_is_requested_as_soon_as_rate_limit_allows() -> None:
     limiter = TokenBucket(PIECE / 100, burst=0.0)
     manifest = SwarmSimulation(4, {}).manifest.manifest
