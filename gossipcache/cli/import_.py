@@ -303,7 +303,10 @@ def _format_import_result(result: ImportResult, source: str | None) -> str:
         name = f"{source} as {name}"
     if result.spread is not None:
         size += f" in {format_count(result.spread.files, 'file')}"
-    if result.already_present:
+    if result.already_present and result.lifetime_changed:
+        expiry = "never" if result.expires_at is None else format_utc(result.expires_at)
+        summary = f"renewed {name}: {size}, expires {expiry}"
+    elif result.already_present:
         summary = f"{name} is up to date: {size}"
     elif result.spread is not None:
         new = format_size(result.spread.imported_bytes)

@@ -28,20 +28,17 @@ async def copy_folder(
 
     A move deletes nothing until every entry has its new name.
     """
-    copies = {
-        entry: replace(
+    copies: dict[ClusterEntry, CopyRequest] = {}
+    for entry in entries:
+        copy = replace(
             request,
             task=TaskQuery(entry.name, digest=entry.digest),
             to_name=request.to_name + entry.name.removeprefix(request.task.cid),
             replace=False,
             keeps_source=True,
-            strict=True,
-            spares_directory=True,
         )
-        for entry in entries
-    }
-    for copy in copies.values():
         check_name(copy.to_name)
+        copies[entry] = objects.guard_copy(copy, is_directory=entry.kind == "tree")
     await _check_available(objects, entries)
     for batch in _pack_stages(plan_stages(entries, describe_entry)):
         for outcome in await objects.node.copy_many([copies[entry] for entry in batch]):

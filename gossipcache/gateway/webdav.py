@@ -254,7 +254,7 @@ class WebDavFrontend(Frontend):
         signed = await self.objects.find(request.task, is_path=True)
         if signed is not None and (signed.manifest.cid, signed.manifest.kind) == (source, "tree"):
             await self._check_hides_no_folder(request)
-            await self.objects.copy(request)
+            await self.objects.copy(request, is_directory=True)
         elif signed is None or exchange.request.has_trailing_slash:
             await self._copy_collection(request, headers.get("depth", "infinity"))
         else:

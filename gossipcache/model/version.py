@@ -2,7 +2,7 @@
 
 __version__ = "0.1.0"
 
-API_REVISION = 2
+API_REVISION = 3
 """Raise this whenever a request for entries, or its response, changes its form or its meaning.
 
 A client uses only a node of its own revision. A hash of the source would be simpler to keep right,

@@ -388,3 +388,33 @@ def test_exclude_from_follows_gitignore(
     assert run("export", command, str(out), *flags.get("export", [])).code == 0
     found = {str(path.relative_to(out)) for path in out.rglob("*")}
     assert found - {"empty"} == {"sub", "sub/build", "sub/keep.log"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ttls", [(3600, None), (None, 3600)], ids=["trial first", "trial last"])
+def test_rollback_keeps_the_longer_lifetime(nodes: list[LocalNode], tmp_path, ttls) -> None:
+    node, name = nodes[0], tmp_path.name
+    for number, ttl_s in enumerate(ttls):
+        node.import_bytes(b"%d" % number, name, ttl_s=ttl_s, replace=True)
+    result = node.rollback(name)
+    assert (node.read(name), node.stat(name).expires_at) == (b"0", None)
+    assert bool(result.warnings) == result.lifetime_changed == (ttls[1] is not None)
+    assert not node.rollback(name).warnings
+    assert (node.read(name), node.stat(name).expires_at) == (b"1", None)
+
+
+@pytest.mark.slow
+@pytest.mark.both_kinds
+def test_write_says_when_it_changes_a_lifetime(
+    run: RunCli, nodes: list[LocalNode], tmp_path
+) -> None:
+    source, name = tmp_path / "source", tmp_path.name
+    source.mkdir()
+    (source / "part").write_text("rows")
+    assert "up to date" not in run("import", str(source), "-i", name, "--ttl", "1h").out
+    permanent = run("import", str(source), "-i", name)
+    assert "expires never" in permanent.out
+    assert "no longer expires" in permanent.err
+    assert "up to date" in run("import", str(source), "-i", name).out
+    nodes[0].import_bytes(b"trial", f"{name}-trial", ttl_s=3600)
+    assert "now expires at" in run("mv", f"{name}-trial", name, "--replace").err

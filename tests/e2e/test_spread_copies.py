@@ -14,7 +14,14 @@ import pytest
 from gossipcache.client.fsspec.filesystem import CacheFileSystem
 from gossipcache.errors import Conflict, EntryNotFound, NodeUnreachable, NoSpace, NotPermitted
 from gossipcache.home.directory import Home
-from gossipcache.requests import DrainRequest, MembersRequest, StopRequest, TaskQuery, VerifyRequest
+from gossipcache.requests import (
+    CopyRequest,
+    DrainRequest,
+    MembersRequest,
+    StopRequest,
+    TaskQuery,
+    VerifyRequest,
+)
 from gossipcache.testing import LocalNode, cluster
 from tests.e2e.cluster import wait_until
 from tests.embedded import read_metrics
@@ -280,3 +287,38 @@ def test_export_counts_every_shard_that_it_downloads(tmp_path: Path) -> None:
         result = reader.export("images", tmp_path / "out")
         received = count_received(reader) - before
         assert result.network_bytes == received > SIZE / 4
+
+
+@pytest.mark.parametrize("command", ["move", "copy", "rollback"])
+def test_name_has_the_copies_that_its_write_reports(tmp_path: Path, command: str) -> None:
+    with start_with_dataset(tmp_path / "first", 2) as (node, other):
+        write_files(tmp_path / "second", seed=1)
+        if command == "rollback":
+            node.import_file(tmp_path / "second", "images", spread=True, copies=2, replace=True)
+            result = node.rollback("images")
+        else:
+            node.import_file(tmp_path / "second", "live", spread=True, copies=2)
+            result = getattr(node, command)("images", "live", replace=True)
+        assert (result.copies, result.warnings) == (2, ())
+        node.kill()
+        other.export(result.name, tmp_path / "out", local=True)
+        assert (tmp_path / "out/c1/1").read_bytes() == (tmp_path / "first/c1/1").read_bytes()
+
+
+def test_move_reports_the_copies_of_its_scarcest_shard_when_room_is_short(tmp_path: Path) -> None:
+    with start_with_dataset(tmp_path / "source", 2, quota="5MiB") as (node, _):
+        node.import_bytes(b"old", "live", copies=2)
+        result = node.move("images", "live", replace=True)
+        assert result.copies == node.stat("live").fewest_copies == 1
+        assert "only 1 of 2 copies" in result.warnings[0]
+
+
+def test_refused_copy_asks_for_no_further_copy_of_a_shard(tmp_path: Path) -> None:
+    with start_with_dataset(tmp_path / "source", 2) as (node, _):
+        node.import_bytes(b"small", "small", copies=2)
+        node.import_bytes(b"inner", "folder/inner")
+        with pytest.raises(Conflict):
+            node.copy("images", "small")
+        with pytest.raises(Conflict):  # It would enclose another name.
+            node._start_call(None).send(CopyRequest(TaskQuery("images"), "folder", min_copies=2))
+        assert node.stat("images").fewest_copies == 1

@@ -1,7 +1,7 @@
 """A write that gets less than it asked for fails, unless somebody sees the warning.
 
-Each row is a way to write the name `ROW/new` with two copies. `ROW/source` exists already. The
-columns are clusters whose other machines are full, off or missing.
+Each row is a way to write the name `ROW/new` with two copies. `ROW/source` exists, with one.
+The columns are clusters whose other machines are healthy, full, off or missing.
 """
 
 import json
@@ -172,7 +172,7 @@ def prepare(node: LocalNode, directory: Path) -> Table:
     for number, (title, row) in enumerate(ROWS.items()):
         writer = Writer(gateway, f"team/{number}", directory / str(number))
         writer.path.write_bytes(os.urandom(SIZE))
-        node.import_bytes(os.urandom(SIZE), writer.source, copies=2)
+        node.import_bytes(os.urandom(SIZE), writer.source)
         table[title] = row, writer
     return table
 
@@ -231,6 +231,15 @@ def test_write_fails_and_is_stored_once_when_other_machines_are_full(
     with pytest.raises(TooFewCopies):  # The client tries again, and skips the layer that exists.
         writer.request("PUT", "/v2/app/manifests/v1", manifest, {"Content-Type": IMAGE})
     writer.request("PUT", "/cache/build-cache/disposable", os.urandom(SIZE))
+
+
+def test_write_has_two_copies_when_it_returns(subtests: pytest.Subtests, tmp_path: Path) -> None:
+    def check(row: Row, writer: Writer) -> None:
+        row.write(writer)
+        assert other.stat(row.get_name(writer), local=True).local.complete
+
+    with cluster(2, SETTINGS) as (node, other):
+        check_rows(subtests, check, prepare(node, tmp_path))
 
 
 def test_write_succeeds_in_cluster_of_one(subtests: pytest.Subtests, tmp_path: Path) -> None:

@@ -128,7 +128,14 @@ def _plan_steps(
                 continue
         task = TaskQuery(name, tag)
         request = CopyRequest(
-            task, to_name, to_tag, replace=True, move=move, strict=True, spares_directory=True
+            task,
+            to_name,
+            to_tag,
+            replace=True,
+            move=move,
+            strict=True,
+            spares_directory=True,
+            min_copies=files.owner._copies or 1,
         )
         steps.append(_Step(request, source))
     return steps

@@ -41,6 +41,7 @@ from gossipcache.node.progress import ProgressTracker
 from gossipcache.node.space.manager import Priority, SpaceManager
 from gossipcache.node.spread.claims import ShardClaims
 from gossipcache.node.spread.import_stream import ImportStream
+from gossipcache.node.spread.shard_copies import copy_shards
 from gossipcache.protocol.messages.records import IfAbsentOrSame, IfVersion
 from gossipcache.protocol.spread import Shard, encode_head
 from gossipcache.protocol.tree_stream import FileHasher
@@ -146,21 +147,13 @@ class _SpreadWrite:
         )
 
     async def _keep_reused_shards(self) -> None:
-        replicator, me = self._publisher.replicator, self.services.members.node_id
         chosen = self.plan.placement.reused
         renewed = await self.services.claims.renew(list(chosen), self._copies)
-        goals = []
-        for signed, nodes in zip(renewed, chosen.values(), strict=True):
-            if signed is None:
-                raise _make_outdated_error()
-            goals.append(CopyGoal(signed, self._copies, preferred=nodes))
-        own = [goal for goal in goals if me in goal.preferred]
-        failures = await replicator.request_copies(me, [goal.signed for goal in own], "copy")
-        for position, goal in enumerate(own):
-            if position not in failures:
-                replicator.add_holder(goal, me)
-        await replicator.ensure_copies(goals)
-        for goal in goals:
+        manifests = [signed for signed in renewed if signed is not None]
+        if len(manifests) < len(chosen):
+            raise _make_outdated_error()
+        placed = zip(manifests, chosen.values(), strict=True)
+        for goal in await copy_shards(self._publisher.replicator, placed, self._copies):
             self._check_copies(goal)
 
     def _check_copies(self, goal: CopyGoal) -> None:

@@ -1,5 +1,6 @@
 """A name that is to be written, the state of one attempt at it, and what that has achieved."""
 
+import dataclasses
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
@@ -49,6 +50,14 @@ class WriteOutcome:
     was_present: bool
     """Whether the name had this content already."""
     is_degraded: bool
+    replaced: SignedManifest | None
+    """What was found under the name."""
+
+    @property
+    def has_changed_lifetime(self) -> bool:
+        """Whether a name that existed now expires at another time."""
+        expires_at = self.goal.signed.manifest.expires_at
+        return self.replaced is not None and self.replaced.manifest.expires_at != expires_at
 
 
 @dataclass(eq=False, kw_only=True)
@@ -87,6 +96,8 @@ class Publication:
 
     is_abandoned: bool = field(default=False, init=False)
     """Set by a caller that was cancelled while its batch goes on."""
+    scarcest_part: CopyGoal | None = field(default=None, init=False)
+    """The shard with the fewest copies, if the caller has counted those of a spread directory."""
     error: GossipcacheError | None = field(default=None, init=False)
     outcome: WriteOutcome = field(init=False, repr=False)
     """Valid only if there is no `error`."""
@@ -101,6 +112,18 @@ class Publication:
         if self.manifest.is_content_addressed or is_internal(self.manifest.cid):
             return False
         return isinstance(self.condition, Unconditional)
+
+    @property
+    def achieved_copies(self) -> CopyGoal:
+        """The written manifest, with the holders of its scarcest part. It needs the `outcome`."""
+        goal, part = self.outcome.goal, self.scarcest_part
+        if part is None or len(part.counted_holders) >= len(goal.counted_holders):
+            return goal
+        return dataclasses.replace(part, signed=goal.signed)
+
+    def choose_copies(self, live: SignedManifest | None) -> int:
+        """Return the number that the caller has named, or else at least that of `live`."""
+        return self.copies or max(self.manifest.copies, live.manifest.copies if live else 1)
 
     def check_not_abandoned(self) -> None:
         """Raise `Interrupted` if the caller has gone.

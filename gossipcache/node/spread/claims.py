@@ -19,16 +19,13 @@ from dataclasses import dataclass, field
 from gossipcache.dht.records.client import RecordClient
 from gossipcache.dht.records.proposer import make_quorum_lost_error
 from gossipcache.dht.records.reads import Confirmed, require_reachable
-from gossipcache.errors import Conflict, GossipcacheError, NodeUnreachable, NotPermitted
-from gossipcache.model.hints import format_command
+from gossipcache.errors import Conflict, GossipcacheError, NotPermitted
 from gossipcache.model.ids import SHARD_CLAIM_PREFIX, TASK_ID_BYTES, TaskId
 from gossipcache.model.results import ImportResult
 from gossipcache.model.timeouts import LOOKUP_TIMEOUT_S
 from gossipcache.node.members import Members
 from gossipcache.node.names.deleter import Deleter
-from gossipcache.node.names.publication import Publication
-from gossipcache.node.spread.shards import ShardFinder, make_gone_error
-from gossipcache.protocol.manifest import Manifest, SignedManifest, renew_manifest
+from gossipcache.protocol.manifest import SignedManifest, renew_manifest
 from gossipcache.protocol.messages.replication import WRITE_ID_BYTES
 from gossipcache.protocol.signing import Identity
 from gossipcache.protocol.spread import Shard
@@ -70,7 +67,6 @@ class ShardClaims:
     records: RecordClient
     catalog: Catalog
     deleter: Deleter
-    finder: ShardFinder
     import_files: BatchImporter
 
     def __post_init__(self) -> None:
@@ -156,31 +152,3 @@ class ShardClaims:
             return None
 
         return await map_concurrent(shards, renew_shard, limit=MAX_CONCURRENT_RENEWALS)
-
-    @asynccontextmanager
-    async def keep_shards(self, item: Publication) -> AsyncIterator[None]:
-        """Keep the shards of an existing version around a block that publishes it.
-
-        Raises `NodeUnreachable` before the block unless an online machine has each of them.
-        """
-        source, new = item.content, item.manifest
-        assert isinstance(source, SignedManifest)
-        shards = (await self.finder.read_table(source)).list_distinct()
-        name = TaskQuery(new.cid, new.tag)
-        async with self.claim(name, (shard.owner for shard in shards)):
-            # A write keeps the number of copies of what it replaces.
-            live = await self.records.read_manifest(name.task_id, timeout_s=LOOKUP_TIMEOUT_S)
-            copies = max(new.copies, live.manifest.copies if live else 1)
-            if None in await self.renew(shards, copies):
-                raise make_gone_error(source.manifest)
-            if not all((await self.finder.find_holders(shards)).values()):
-                raise _make_offline_error(source.manifest)
-            yield
-
-
-def _make_offline_error(directory: Manifest) -> NodeUnreachable:
-    return NodeUnreachable(
-        f"version {directory.generation} of {directory.display_name} is unavailable: no online"
-        " node has a part of it",
-        f"start the machines that are off; {format_command('status')} lists them",
-    )
