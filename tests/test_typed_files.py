@@ -94,7 +94,7 @@ def test_typed_file_may_have_quotes_and_comments(path, kind, text):
 
 @pytest.mark.parametrize(
     ("kind", "line"),
-    [("hosts", "gpu1 gpu2"), ("exclusions", "*.log  # noise"), ("exclusions", '"*.log"')],
+    [("hosts", "gpu1 gpu2"), ("exclusions", "- *.log")],
 )
 def test_ambiguous_line_is_refused_by_its_number(path, kind, line):
     with pytest.raises(UsageError, match="line 2 of"):

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from gossipcache.errors import UsageError
-from gossipcache.model.path_filter import parse_pattern
+from gossipcache.model.path_filter import is_valid_line, parse_pattern
 from gossipcache.system.text import read_typed_text
 
 Paths = str | os.PathLike[str] | Iterable[str | os.PathLike[str]]
@@ -14,24 +14,19 @@ Paths = str | os.PathLike[str] | Iterable[str | os.PathLike[str]]
 
 
 def read_exclude_files(paths: Paths) -> Iterator[str]:
-    """Yield each line that is neither empty nor a comment. Raises `UsageError`."""
+    """Yield each pattern. As in Git, a malformed one matches nothing. Raises `UsageError`."""
     for path in [paths] if isinstance(paths, str | os.PathLike) else paths:
         try:
             text = read_typed_text(Path(path))
         except OSError as error:
             raise UsageError(f"cannot read {path}: {error.strerror}", "check the path") from error
+        if "\0" in text:
+            raise UsageError(f"cannot read {path}: it has null bytes", "save it as UTF-8")
+        # A message cannot carry a byte that is not UTF-8, so it stands for any that is not ASCII.
+        text = re.sub("[\udc80-\udcff]", "[! -~]", text)
         # A pattern may contain a carriage return, as the name of a folder's icon does on macOS.
         line_end = "\r?\n" if "\n" in text else "\r"
         for number, line in enumerate(re.split(line_end, text), 1):
-            content = line.replace("\ufeff", "").strip()  # Joined files have several marks.
-            if content and not content.startswith("#"):
-                yield _parse_line(line, f"line {number} of {path}")
-
-
-def _parse_line(line: str, source: str) -> str:
-    if re.search(r"\s#", line):
-        raise UsageError(
-            f"invalid {source}: a comment follows the pattern",
-            "move the comment to a line of its own, or write \\# to match a #",
-        )
-    return parse_pattern(line, source)
+            pattern = parse_pattern(line, f"line {number} of {path}")
+            if pattern and is_valid_line(pattern):
+                yield pattern

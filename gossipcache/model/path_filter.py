@@ -1,7 +1,7 @@
 """Select the files of a directory with patterns in the syntax of gitignore(5)."""
 
 import re
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from functools import lru_cache
 from itertools import accumulate
@@ -21,39 +21,13 @@ Patterns = str | Iterable[str]
 _DIRECTORY_MARK, _FILE_MARK, _ANY_MARK = "\0d", "\0f", "\0?"
 _PADDING = r"(?:[^\S\r\n]|[\u200b\ufeff])"
 """What an editor does not show. A carriage return ends the name of a folder's icon on macOS."""
-_FOREIGN_SYNTAX = {
-    r"^([-+]\S?|--(ex|in)clude\S*|exclude|include)\s|^--(ex|in)clude=": (
-        "it is a rule or an option of rsync",
-        "write only the pattern to skip; in a file, a later line !PATTERN makes an exception",
-    ),
-    r"""^["'“‘].*["'”’],?$""": (
-        "it is in quotes",
-        "remove the quotes, or put a backslash before the first to match them",
-    ),
-    r"[\n\0]|\r[^\r\]]|(?<!\\),(\s|[.*]|$)|^\*?\.\S+\s+\*?\.": (
-        "it is a list of patterns",
-        r"give each pattern separately, or write \, to match a comma",
-    ),
-    r"(?<!\\)\{.*,.*\}": (
-        "braces are not expanded",
-        r"give each pattern separately, or write \{ to match a brace",
-    ),
-    r"^\^|^\.\*\\\.|\w\$$": (
-        "it is a regular expression",
-        "use the wildcards *, ** and ?, as in *.log",
-    ),
-    r"[\w.:]\\\w|^\.\\|^[^/]*\w\\\*": (
-        "a backslash does not separate directories",
-        r"use / for that, and \\ to match a backslash",
-    ),
-    r"^(~|\$HOME|\$PWD|\$\{\w+\})/|(^|/)\.\.(/|$)": (
-        "it is no path inside the transferred directory",
-        "start from the top of that directory, as in /config/secrets",
-    ),
-}
-"""The cause and the hint for what Git takes literally, so that it would match nothing."""
-_LIST_SEPARATOR = r"(?<!\\)(?:[\s;|]|,(?!(?:cover|v)$))+"
-"""Common `.gitignore` files have `*.py,cover` for coverage.py, and `*,v` for RCS."""
+_RSYNC_RULE = r"[-+]\s"
+_NAMED_CLASSES = {
+    "alnum": "0-9A-Za-z", "alpha": "A-Za-z", "blank": " \t", "cntrl": "\x01-\x1f\x7f",
+    "digit": "0-9", "graph": '"-~!', "lower": "a-z", "print": " -~", "space": " \t\n\r",
+    "punct": ':-@"-,.!_-`^{-~', "upper": "A-Z", "xdigit": "0-9A-Fa-f",
+}  # fmt: skip
+"""Git has the classes of POSIX, and `pathspec` has not."""
 
 
 class PathFilter(Struct, frozen=True, omit_defaults=True):
@@ -65,6 +39,8 @@ class PathFilter(Struct, frozen=True, omit_defaults=True):
 
     include: tuple[str, ...] = ()
     exclude: tuple[str, ...] = ()
+    exclude_from_count: int = 0
+    """How many of the first lines of `exclude` are from files. The others were options."""
 
     def __post_init__(self) -> None:
         _compile_lines(self.include)
@@ -76,7 +52,8 @@ class PathFilter(Struct, frozen=True, omit_defaults=True):
     ) -> PathFilter:
         """Build a filter from a user's options and `.gitignore` lines. Raises `UsageError`."""
         # The last match decides, so a `!` in `exclude_lines` cannot undo `exclude`.
-        return cls(_convert_to_lines(include), (*exclude_lines, *_convert_to_lines(exclude)))
+        lines = tuple(exclude_lines)
+        return cls(_convert_to_lines(include), (*lines, *_convert_to_lines(exclude)), len(lines))
 
     @property
     def has_patterns(self) -> bool:
@@ -100,9 +77,9 @@ class PathFilter(Struct, frozen=True, omit_defaults=True):
         excluded: Collection[str],
         is_root: Callable[[str], bool] = lambda _path: False,
     ) -> None:
-        """Raise `UsageError` if a pattern excludes nothing, but another reading of it would.
+        """Raise `UsageError` if an option excludes nothing, but is the path to a file in `root`.
 
-        For example, a shell completes `project/.env`, and tar and rsync understand it.
+        A shell completes `project/.env`, and tar and rsync understand it.
 
         Args:
             selected: The paths that this filter has selected in the directory `root`. They may be
@@ -110,22 +87,16 @@ class PathFilter(Struct, frozen=True, omit_defaults=True):
             excluded: The paths that it has not. A directory may stand for all that is in it.
             is_root: Tells whether a path leads to `root` under another name.
         """
-        for line in self.exclude:
-            if line.startswith("!"):
+        for line in self.exclude[self.exclude_from_count :]:
+            inner = _strip_root(line, lambda path: path == root.name or is_root(path))
+            if not inner or any(_is_ignored((line,), path, True) for path in excluded):
                 continue
-            readings = list(_iter_other_readings(line, root.name, is_root))
-            if not readings or any(_is_ignored((line,), path, True) for path in excluded):
-                continue
-            for reading in readings:
-                meant = next(
-                    (path for path in selected if _is_ignored((reading,), path, False)), ""
+            meant = next((path for path in selected if _is_ignored((inner,), path, False)), None)
+            if meant is not None:
+                raise UsageError(
+                    f"invalid pattern {line!r}: it matches nothing in {root}, not even {meant!r}",
+                    f"write {inner!r} to exclude that, or else remove the pattern",
                 )
-                if meant:
-                    raise UsageError(
-                        f"invalid pattern {line!r}: it matches nothing in {root}, not even"
-                        f" {meant!r}",
-                        f"write {reading!r} as a pattern of its own, or else remove the pattern",
-                    )
 
     def check_applicable(self, name: str, *, is_directory: bool) -> None:
         """Raise `UsageError` if there are patterns, but `name` is not a directory."""
@@ -138,54 +109,44 @@ class PathFilter(Struct, frozen=True, omit_defaults=True):
 
 def escape_path(path: str) -> str:
     """Return a printable pattern for the relative `path`."""
-    escaped = re.sub(r"[\\*?\[{,]|[ $]$", r"\\\g<0>", path)
+    escaped = re.sub(r"[\\*?\[]| $", r"\\\g<0>", path)
     printable = "".join(char if char.isprintable() else "?" for char in escaped)
     return f"/{printable}"
 
 
 def parse_pattern(text: str, subject: str) -> str:
-    """Return the `.gitignore` line that a user means. Every typed pattern passes through here.
+    """Return the `.gitignore` line that a user has typed, without padding, and with `/` for `./`.
 
-    Padding and `./` are understood. Raises `UsageError`, which calls the text `subject`, for the
-    syntax of another tool: the files that the user meant to skip would be transferred.
+    Raises `UsageError`, which calls the text `subject`, for a rule of rsync. Its files come with
+    the same option, and would exclude nothing.
     """
     line = _strip_padding(text)
+    if re.match(_RSYNC_RULE, line):
+        raise UsageError(
+            f"invalid {subject}: it is a rule of rsync",
+            "write only the pattern to skip; in a file, a later line !PATTERN makes an exception",
+        )
     negation = "!" if line.startswith("!") else ""
-    glob = line.removeprefix(negation)
-    for syntax, (cause, hint) in _FOREIGN_SYNTAX.items():
-        if re.search(syntax, glob):
-            raise UsageError(f"invalid {subject}: {cause}", hint)
     # As in a path, `./a` is `/a`, and `a//b` and `a/./b` are `a/b`.
-    line = negation + re.sub(r"(^\.)?/(\.?/)*", "/", glob)
-    try:
-        _compile_line(line)
-    except UsageError as error:
-        raise UsageError(f"invalid {subject}: it is malformed", error.hint) from None
-    return line
+    return negation + re.sub(r"(^\.)?/(\.?/)*", "/", line.removeprefix(negation))
 
 
-def _iter_other_readings(
-    line: str, root_name: str, is_root: Callable[[str], bool]
-) -> Iterator[str]:
-    """Yield what `line` means if it is a list, or a path that starts outside of the root."""
-    pieces = re.split(_LIST_SEPARATOR, line)
-    if "*" in pieces:  # As in `* copy.*`. Nobody lists other patterns beside that one.
-        pieces = []
-    for glob in dict.fromkeys([line, *pieces, line.replace("\\", "/")]):
-        readings, parts = [re.sub(r"^\./", "/", glob)], glob.split("/")
-        for count, name in enumerate(parts[:-1], 1):
-            if name and (name == root_name or is_root("/".join(parts[:count]))):
-                readings.append("/" + "/".join(parts[count:]))
-        for reading in readings:
-            # Nobody means to skip all of the root.
-            if reading != line and reading.strip("*/") and _is_valid(reading):
-                yield reading
-
-
-def _is_valid(line: str) -> bool:
+def is_valid_line(line: str) -> bool:
     with suppress(UsageError):
-        return _compile_line(line)[1]
+        _compile_line(line)
+        return True
     return False
+
+
+def _strip_root(line: str, is_root: Callable[[str], bool]) -> str | None:
+    """Return the pattern for what `line` names, if that is a path through the root."""
+    parts = line.split("/")
+    for count in range(1, len(parts)):
+        inner = "/" + "/".join(parts[count:])
+        # Nobody means to skip all of the root.
+        if parts[count - 1] and inner.strip("*/") and is_root("/".join(parts[:count])):
+            return inner if is_valid_line(inner) else None
+    return None
 
 
 def _strip_padding(text: str) -> str:
@@ -238,14 +199,20 @@ def _compile_line(line: str) -> tuple[re.Pattern[str], bool]:
     with suppress(ValueError, re.error):
         line.encode()  # A message cannot carry bytes that are not UTF-8.
         GitIgnoreSpecPattern.pattern_to_regex(line)  # The mark would hide a dangling backslash.
-        regex, is_positive = GitIgnoreSpecPattern.pattern_to_regex(glob + mark)
-        # `pathspec` would misread a class such as `[[:digit:]]`.
-        if regex is not None and not re.search(r"\[:[a-z]+:\]\S*\]", line):
+        regex, is_positive = GitIgnoreSpecPattern.pattern_to_regex(_expand_classes(glob) + mark)
+        if regex is not None and "\0" not in line:
             return re.compile(regex, re.DOTALL), bool(is_positive)
     raise UsageError(
         f"invalid pattern: {line!r}",
-        r"write \[ for a literal [, [0-9] for a class, and ? for an unprintable character",
+        r"write \[ for a literal [, and ? for an unprintable character",
     )
+
+
+def _expand_classes(glob: str) -> str:
+    """Replace each named class inside brackets, such as that of `[[:digit:]_]`."""
+    for name, members in _NAMED_CLASSES.items():
+        glob = re.sub(rf"(\[[^\]]*?)\[:{name}:\]", rf"\g<1>{members}", glob)
+    return glob
 
 
 ALL_PATHS = PathFilter()

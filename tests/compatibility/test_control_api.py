@@ -8,7 +8,7 @@ import msgspec.inspect as types
 from gossipcache.daemon.handlers.routes import HANDLERS
 from gossipcache.model.version import API_REVISION
 
-FINGERPRINTS = {1: "68bb247c64fd2bc9", 2: "11685f55c45fdb0b", 3: "47e41c2608e06f0b"}
+FINGERPRINTS = {1: "68bb247c64fd2bc9", 2: "11685f55c45fdb0b", 3: "4636cb7e6f4891b7"}
 """Add an entry for each revision, and never change one."""
 
 

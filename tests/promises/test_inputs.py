@@ -129,18 +129,14 @@ def test_pattern_is_understood_or_refused(
     )
     gateway.node.import_file(source)
     typed, foreign = tmp_path / "typed", tmp_path / "foreign"
-    typed.write_text("./.env\n  key\t\n")
+    # The last three lines match nothing. They are no lists, and no paths from outside.
+    typed.write_text("./.env\n  key\t\ntrain.py or not\n.\\#*\nproject/**/*.c\n")
     foreign.write_text("key\n- .env\n")
-    misplaced = tmp_path / "misplaced"
-    misplaced.write_text("project/.env\n")
-    listed = tmp_path / "listed"
-    listed.write_text("node_modules .env\n")
 
     def check(name: str, output: Path) -> None:
         transfer = TRANSFERS[name]
-        for rules in (misplaced, listed, foreign):
-            with pytest.raises(UsageError):
-                transfer(gateway.node, source, output, rules)
+        with pytest.raises(UsageError):
+            transfer(gateway.node, source, output, foreign)
         assert not gateway.node.list(output.name)
         transfer(gateway.node, source, output, typed)
         assert sorted(os.listdir(output)) == ["project", "train.py"]
