@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
+from contextvars import ContextVar
 
 import trio
 
@@ -17,10 +18,15 @@ from gossipcache.system.concurrency import ThreadStartError, run_in_thread
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.env import MAX_CONNECTIONS, Env, SerialWorker
 from gossipcache.system.sockets import TrioNetwork
+from gossipcache.system.work_queue import Job, WorkQueue
 
 MIN_WORKER_THREADS = 4
 THREAD_RETRY_INTERVAL_S = 0.5
 LIMIT_WARNING_INTERVAL_S = 60.0
+USER_FILE_PATIENCE_S = 0.25
+
+has_user_file = ContextVar("has_user_file", default=False)
+"""Whether the current task works for a request that has passed a descriptor."""
 
 _log = logging.getLogger(__name__)
 
@@ -28,13 +34,19 @@ _log = logging.getLogger(__name__)
 class ThreadWorkerPool:
     """A `WorkerPool` that runs at most `limit` threads at a time.
 
+    A user's descriptor can block for any time: its NFS server may hang, or its file system may be
+    our own mount, which waits for this pool. So the jobs of a task that `has_user_file` take none
+    of these threads. They have as many of their own, and one that stalls no longer counts.
+
     Other programs can use up `ulimit -u` or a cgroup's pids at any time. Jobs must not fail then,
     because some of them clean up, nor wait for those programs. So they take turns in a spare
     thread, which starts with the pool and ends when the pool is garbage collected.
     """
 
     def __init__(self, limit: int | None = None) -> None:
-        self._limiter = trio.CapacityLimiter(limit or max(MIN_WORKER_THREADS, 2 * _count_cpus()))
+        limit = limit or max(MIN_WORKER_THREADS, 2 * _count_cpus())
+        self._limiter = trio.CapacityLimiter(limit)
+        self._user_file_queue = WorkQueue(limit, lambda: USER_FILE_PATIENCE_S)
         self._spare = ThreadPoolExecutor(max_workers=1)
         try:
             self._spare.submit(lambda: None)  # This starts its thread.
@@ -47,21 +59,31 @@ class ThreadWorkerPool:
 
     async def run[R](self, work: Callable[[], R]) -> R:
         await trio.lowlevel.checkpoint_if_cancelled()
+        if has_user_file.get():
+            job = Job()
+            await self._user_file_queue.enter(job)
+            try:
+                return await self._run_in_any_thread(work)
+            finally:
+                self._user_file_queue.leave(job)
         try:
             self._limiter.acquire_nowait()  # acquire() would always yield to the event loop.
         except trio.WouldBlock:
             await self._limiter.acquire()
         try:
-            while True:
-                with suppress(ThreadStartError):
-                    return await run_in_thread(work)
-                self._warn_of_limit()
-                # The limit may be gone long before the job in the spare thread ends.
-                with trio.move_on_after(THREAD_RETRY_INTERVAL_S):
-                    async with self._spare_lock:
-                        return await self._run_in_spare_thread(work)
+            return await self._run_in_any_thread(work)
         finally:
             self._limiter.release()
+
+    async def _run_in_any_thread[R](self, work: Callable[[], R]) -> R:
+        while True:
+            with suppress(ThreadStartError):
+                return await run_in_thread(work)
+            self._warn_of_limit()
+            # The limit may be gone long before the job in the spare thread ends.
+            with trio.move_on_after(THREAD_RETRY_INTERVAL_S):
+                async with self._spare_lock:
+                    return await self._run_in_spare_thread(work)
 
     def _warn_of_limit(self) -> None:
         if time.monotonic() >= self._next_warning_at:

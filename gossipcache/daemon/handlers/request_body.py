@@ -13,6 +13,7 @@ from gossipcache.httpd.connection import close_in_thread
 from gossipcache.httpd.exchange import Exchange
 from gossipcache.requests import MAX_BATCH_ENTRIES, Request
 from gossipcache.system.disk import OsFile
+from gossipcache.system.real_env import has_user_file
 
 OCTET_STREAM_MEDIA_TYPE = "application/octet-stream"
 MAX_BATCH_BYTES = 32 * 2**20
@@ -51,7 +52,7 @@ async def open_received_file(
 
     Exit the block before finishing the response, so that the client can unmount the disk as soon as
     its command returns. All calls on the file run in threads, because a user-controlled file system
-    can block them indefinitely.
+    can block them indefinitely. For the same reason, the block uses no thread of the shared pool.
     """
     fd = exchange.take_fd()
     if fd is None:
@@ -67,7 +68,8 @@ async def open_received_file(
                 "invalid file descriptor: not a regular file",
                 "send the content in the request body instead",
             )
-        yield file
+        with has_user_file.set(True):
+            yield file
     finally:
         await close_in_thread(file.close)
 
