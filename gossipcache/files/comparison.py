@@ -20,9 +20,10 @@ from gossipcache.files.rename_transaction import FILE_EXISTS_HINT
 from gossipcache.files.staging_dirs import StagingDirs
 from gossipcache.model.modes import extend_mask
 from gossipcache.model.units import format_truncated_list
+from gossipcache.protocol.listing import FileEntry
 from gossipcache.system.filesystem import Disk, DiskFile, FileStat
 lazy from gossipcache.files.source_files import find_hub_file, resolve_and_stat, trace_symlink
-lazy from gossipcache.protocol.listing import FileEntry
+lazy from gossipcache.files.stat_cache import has_changed
 
 _FAT_TICK_NS = 2 * 10**9
 _MAX_NAMES_IN_ERROR = 20
@@ -259,7 +260,7 @@ class OutputComparison:
         """Apply `read` to a reusable file. Return None if it has changed or cannot be read."""
         try:
             with closing(self.open_existing(parts)) as file:
-                return read(file) if file.stat() == self._get_existing(parts) else None
+                return None if has_changed(self._get_existing(parts), file.stat()) else read(file)
         except OSError:  # Replacing an unreadable or damaged file repairs it.
             return None
 

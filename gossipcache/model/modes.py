@@ -22,6 +22,8 @@ Mask = Annotated[int, Meta(ge=0, le=PRIVATE_MASK)]
 Acl = tuple[tuple[int, int, int], ...]
 """The tag, the permissions and the user or group id of each entry of a POSIX ACL."""
 ACL_OWNER, ACL_NAMED_USER, ACL_GROUP, ACL_NAMED_GROUP, ACL_MASK, ACL_OTHERS = 1, 2, 4, 8, 16, 32
+UNKNOWN_ACL: Acl = ((ACL_NAMED_USER, 0, -1),)
+"""Stands for an ACL that cannot be read. It may deny everything to anyone."""
 
 _CLASSES = (0o070, 0o007)
 _READ_BITS, _WRITE_BITS, _SEARCH_BITS = 0o044, 0o022, 0o011

@@ -14,3 +14,6 @@ INCOMPLETE_DIGEST_WARNING = (
     " 64 hex digits"
 )
 NOT_PRIVATE_WARNING = "cannot keep files private: the output's file system stores no modes"
+UNKNOWN_ACL_WARNING = (
+    "cannot read the ACLs of the source, so copies will be closed to the group and to others"
+)

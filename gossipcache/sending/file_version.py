@@ -18,13 +18,14 @@ import time
 from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import dataclass
+from operator import attrgetter
 from pathlib import PurePath
 
 from blake3 import blake3
 
 from gossipcache.errors import IntegrityError
 from gossipcache.files.known_files import hash_range
-from gossipcache.files.stat_cache import CLOCK_TICK_NS, FileStamp, is_settled
+from gossipcache.files.stat_cache import CLOCK_TICK_NS, FileStamp, is_replaced, is_settled
 from gossipcache.system.chunks import CHUNK_BYTES
 from gossipcache.system.disk import OsDisk, OsFile, read_with_stat
 from gossipcache.system.filesystem import FileStat
@@ -160,7 +161,7 @@ class FileVersion:
 
     def _compare(self, found: FileStat) -> None:
         stamp = self.stamp
-        if found.inode != stamp.inode:
+        if is_replaced(stamp, found):
             self.is_lost = True
         elif found.size > stamp.size and self.digest is not None:
             self.is_touched = self.has_grown = True
@@ -194,7 +195,7 @@ class FileVersion:
             found = self.stat()
             is_longer = found.size > self.stamp.size
             may_be_halfway = self.may_have_writer and self._content is not None
-            if found.inode != self.stamp.inode or not (is_longer or may_be_halfway):
+            if is_replaced(self.stamp, found) or not (is_longer or may_be_halfway):
                 return
             with closing(self._open()) as file:
                 size = min(found.size, self.stamp.size)
@@ -259,4 +260,8 @@ class FileVersion:
 
 def is_same_version(found: FileStat | None, expected: FileStat | FileStamp) -> bool:
     """Return whether a file has been neither written to nor replaced."""
-    return found is not None and FileStamp.from_stat(found) == FileStamp.from_stat(expected)
+    if found is None:
+        return False
+    # With the same ctime, another inode number is no other file; see `is_replaced`.
+    get_version = attrgetter("size", "mtime_ns", "ctime_ns")
+    return bool(get_version(found) == get_version(expected))

@@ -6,6 +6,7 @@ import threading
 from collections.abc import Iterable, Mapping
 from pathlib import PurePath
 
+from gossipcache.files.stat_cache import has_changed
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.filesystem import DiskFile, FileId, FileStat, OpenMode
 
@@ -46,7 +47,7 @@ class TemporaryDisk(OsDisk):
 
     def _open_output(self, path: PurePath, expected: FileStat) -> DiskFile:
         file = super().open(path, "read")
-        if file.stat() != expected:
+        if has_changed(expected, file.stat()):
             file.close()
             raise OSError(errno.ESTALE, "it has changed", str(path))
         return file

@@ -4,7 +4,7 @@ import errno
 import os
 import struct
 
-from gossipcache.model.modes import Acl
+from gossipcache.model.modes import UNKNOWN_ACL, Acl
 
 ACCESS_ACL = "system.posix_acl_access"
 DEFAULT_ACL = "system.posix_acl_default"
@@ -16,11 +16,12 @@ _NO_ACL_ERRNOS = frozenset(
 
 
 def read_acl(file: str | int, attribute: str = ACCESS_ACL, *, follow_symlinks: bool = True) -> Acl:
-    """Return the ACL of a path or a descriptor. It is empty if there is none, or no such file."""
+    """Return the ACL of a path or a descriptor. It is empty if there is none, or no such file.
+
+    It is `UNKNOWN_ACL` after any other error. `rclone mount` gives EIO for files that it can read.
+    """
     try:
         data = os.getxattr(file, attribute, follow_symlinks=follow_symlinks)
     except OSError as error:
-        if error.errno in _NO_ACL_ERRNOS:
-            return ()
-        raise
+        return () if error.errno in _NO_ACL_ERRNOS else UNKNOWN_ACL
     return tuple(struct.iter_unpack("<HHI", data[_HEADER_BYTES:]))

@@ -18,6 +18,7 @@ import pytest
 from safetensors.numpy import load_file, save_file
 
 from gossipcache.errors import Conflict, EntryNotFound, UsageError
+from gossipcache.system.real_env import MIN_WORKER_THREADS
 from gossipcache.testing import cluster
 from tests.e2e.test_spread import MIB, QUOTA, make_dataset, run
 
@@ -227,3 +228,20 @@ def test_error_says_what_to_install(pair, tmp_path, monkeypatch, module, advice)
     refused = run(pair[1], "mount", "data", tmp_path / "point")
     assert refused.returncode == UsageError.exit_code
     assert advice in refused.stderr
+
+
+@needs_fuse
+def test_files_of_a_mount_can_be_imported_by_more_threads_than_the_node_has(pair, tmp_path):
+    node, source, point = pair[0], tmp_path / "data", tmp_path / "point"
+    count = 2 * max(MIN_WORKER_THREADS, 2 * os.process_cpu_count())
+    source.mkdir()
+    for number in range(count):
+        (source / str(number)).write_bytes(os.urandom(3 * 2**19))
+    node.import_file(source, "mounted")
+
+    def import_file(path):
+        return node.import_file(path, f"selected/{path.name}", timeout_s=60)
+
+    with mount(node, "mounted", point), ThreadPoolExecutor(count) as pool:
+        assert len(list(pool.map(import_file, point.iterdir()))) == count
+    assert node.read("selected/0") == (source / "0").read_bytes()

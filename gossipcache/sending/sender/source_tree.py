@@ -18,7 +18,7 @@ from gossipcache.files.scan import (
     scan_available,
 )
 from gossipcache.files.source_files import read_mask, resolve_and_stat
-from gossipcache.files.stat_cache import is_settled
+from gossipcache.files.stat_cache import is_replaced, is_settled
 from gossipcache.model.modes import get_mask
 from gossipcache.model.units import format_truncated_list
 from gossipcache.protocol.listing import DirectoryEntry, FileEntry
@@ -99,7 +99,7 @@ class SourceTree:
         if is_directory:
             self._add_directory(root, location, stat)
             return
-        mask = read_mask(self._disk, location, stat)
+        mask = read_mask(self._disk, location, stat, self.scanned.note_unknown_acl)
         entry = build_draft_entry(root, stat, mask, times=self._request.times)
         self._entries[root] = ScannedEntry(entry, location, stat)
         self._has_match = True
@@ -143,6 +143,8 @@ class SourceTree:
         scanned.node_homes.extend(map(qualify, tree.node_homes))
         scanned.skipped.extend(tree.skipped)
         scanned.outward_links.extend(tree.outward_links)
+        scanned.links_to_excluded.extend(tree.links_to_excluded)
+        scanned.has_unknown_acl |= tree.has_unknown_acl
         for path, mask in tree.directory_masks.items():
             scanned.directory_masks[root + b"/" + path] = mask
         if request.follow_links:
@@ -170,7 +172,7 @@ class SourceTree:
         """Take a later look at a file for the scan's own. Call this before using the listing."""
         found = self.scanned.entries[path]
         assert isinstance(found.entry, FileEntry)
-        if (stat.file_id, stat.mode) == (found.file_stat.file_id, found.file_stat.mode):
+        if stat.mode == found.file_stat.mode and not is_replaced(found.file_stat, stat):
             mask = get_mask(found.entry)  # The path may no longer lead to the file and its ACL.
         else:
             mask = read_mask(self._disk, found.path, stat)

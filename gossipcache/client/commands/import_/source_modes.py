@@ -2,19 +2,41 @@
 
 import os
 import stat
+from functools import cache
 from pathlib import Path
 
 from msgspec.structs import replace
 
 from gossipcache.client.transport.caller_errors import raise_if_callers
-from gossipcache.model.modes import derive_entry_mask, derive_mask, get_mask, split_mask
+from gossipcache.client.transport.warnings import warning_handler
+from gossipcache.model.modes import (
+    UNKNOWN_ACL,
+    Acl,
+    derive_entry_mask,
+    derive_mask,
+    get_mask,
+    split_mask,
+)
 from gossipcache.model.results import ContentResult
+from gossipcache.model.warnings import UNKNOWN_ACL_WARNING
 from gossipcache.requests import ImportRequest
 from gossipcache.system.acls import read_acl
 
 
 def add_mask(request: ImportRequest, mask: int) -> ImportRequest:
     return replace(request, **split_mask(get_mask(request) | mask))
+
+
+def read_source_acl(file: str | int) -> Acl:
+    acl = read_acl(file)
+    if acl == UNKNOWN_ACL:
+        _warn_of_unknown_acl()
+    return acl
+
+
+@cache  # A program may import a million such files, one by one.
+def _warn_of_unknown_acl() -> None:
+    warning_handler.get()(UNKNOWN_ACL_WARNING)
 
 
 def read_stream_mask(file: str | int) -> int:
@@ -29,7 +51,9 @@ def read_stream_mask(file: str | int) -> int:
         raise_if_callers(error)
         return 0
     is_stored = stat.S_ISREG(status.st_mode) or stat.S_ISBLK(status.st_mode)
-    return derive_mask(status.st_mode, read_acl(file)) if is_stored and status.st_nlink else 0
+    return (
+        derive_mask(status.st_mode, read_source_acl(file)) if is_stored and status.st_nlink else 0
+    )
 
 
 def read_content_mask(content: object) -> int:
@@ -55,5 +79,7 @@ def find_inherited_mask(path: Path, root: Path) -> int:
     mask = 0
     for parent in path.parents:
         if parent.is_relative_to(root):
-            mask |= derive_mask(parent.stat().st_mode, read_acl(str(parent)), is_directory=True)
+            mask |= derive_mask(
+                parent.stat().st_mode, read_source_acl(str(parent)), is_directory=True
+            )
     return derive_entry_mask(mask)

@@ -14,14 +14,17 @@ from typing import BinaryIO, NamedTuple
 
 from msgspec.structs import replace
 
-from gossipcache.client.commands.import_.source_modes import add_mask, read_stream_mask
+from gossipcache.client.commands.import_.source_modes import (
+    add_mask,
+    read_source_acl,
+    read_stream_mask,
+)
 from gossipcache.client.transport.caller_errors import raise_if_callers
 from gossipcache.errors import NotPermitted, UsageError, from_os_error
 from gossipcache.model.modes import derive_mask
 from gossipcache.model.units import clamp_mtime
 from gossipcache.requests import ImportRequest
 from gossipcache.system.accelerators import open_nonblocking
-from gossipcache.system.acls import read_acl
 
 READ_CHUNK_BYTES = 1024 * 1024
 IDLE_POLL_INTERVAL_MS = 500
@@ -152,7 +155,7 @@ def add_file_attributes(
     if str(request.path).startswith(_DESCRIPTOR_PATHS):
         mask = read_stream_mask(descriptor)
     else:
-        mask = derive_mask(status.st_mode, read_acl(descriptor))
+        mask = derive_mask(status.st_mode, read_source_acl(descriptor))
     return add_attributes(request, mode=status.st_mode, mask=mask, mtime_ns=status.st_mtime_ns)
 
 
