@@ -20,10 +20,11 @@ from gossipcache.files.rename_transaction import FILE_EXISTS_HINT
 from gossipcache.files.staging_dirs import StagingDirs
 from gossipcache.model.modes import extend_mask
 from gossipcache.model.units import format_truncated_list
-from gossipcache.protocol.listing import FileEntry
 from gossipcache.system.filesystem import Disk, DiskFile, FileStat
+from gossipcache.system.os_errors import failed_call, suppress_failed_call
 lazy from gossipcache.files.source_files import find_hub_file, resolve_and_stat, trace_symlink
 lazy from gossipcache.files.stat_cache import has_changed
+lazy from gossipcache.protocol.listing import FileEntry
 
 _FAT_TICK_NS = 2 * 10**9
 _MAX_NAMES_IN_ERROR = 20
@@ -163,7 +164,7 @@ class OutputComparison:
 
     def stat_names(self, parent: PathParts, names: Iterable[str]) -> list[FileStat | None]:
         """Return the metadata of some entries of a directory, or nothing if we cannot tell."""
-        with suppress(OSError):
+        with suppress_failed_call():
             return list(map(self.dirs.open(parent).stat, names))
         return []
 
@@ -189,7 +190,7 @@ class OutputComparison:
             return None
         is_link = self.replacing[parts].kind == "link"
         if is_link and parts not in self._link_targets:
-            with suppress(OSError):
+            with suppress_failed_call():
                 self._follow_hub_link(parts)
         found = self._get_existing(parts)
         if found.kind != "file" or found.size != size or not self.modes.is_trusted(found):
@@ -261,7 +262,7 @@ class OutputComparison:
         try:
             with closing(self.open_existing(parts)) as file:
                 return None if has_changed(self._get_existing(parts), file.stat()) else read(file)
-        except OSError:  # Replacing an unreadable or damaged file repairs it.
+        except failed_call():  # Replacing an unreadable or damaged file repairs it.
             return None
 
     def keep_file(self, parts: PathParts, attributes: FileAttributes) -> None:
@@ -293,7 +294,7 @@ class OutputComparison:
         """Leave an existing symlink to `target` in place, if there is one."""
         if parts not in self.replacing:
             return
-        with suppress(OSError):
+        with suppress_failed_call():
             if self.disk.read_symlink(self.dirs.locate(parts)) == target:
                 del self.replacing[parts], self.reserved[parts]
                 self._unchanged.add(parts)

@@ -15,6 +15,7 @@ from gossipcache.system.filesystem import (
     OpenMode,
     RenameMode,
 )
+from gossipcache.system.os_errors import failed_call
 
 _MAX_OPEN_DIRS = 32
 _MAX_KEPT_ANCESTORS = 14
@@ -112,7 +113,7 @@ class DirHandleCache:
                 found, ours = directory.stat(), self.open(parts).stat()
         except (FileNotFoundError, NotADirectoryError) as error:
             raise _make_moved_error(path) from error
-        except OSError as error:
+        except failed_call() as error:
             if error.errno == errno.ESTALE:  # FUSE and NFS say so of a directory that was removed.
                 raise DirectoryMoved(
                     f"cannot write to {path}: {error.strerror}; it was removed or unmounted"

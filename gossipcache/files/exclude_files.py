@@ -7,6 +7,7 @@ from pathlib import Path
 
 from gossipcache.errors import UsageError
 from gossipcache.model.path_filter import is_valid_line, parse_pattern
+from gossipcache.system.os_errors import failed_call
 from gossipcache.system.text import read_typed_text
 
 Paths = str | os.PathLike[str] | Iterable[str | os.PathLike[str]]
@@ -18,7 +19,7 @@ def read_exclude_files(paths: Paths) -> Iterator[str]:
     for path in [paths] if isinstance(paths, str | os.PathLike) else paths:
         try:
             text = read_typed_text(Path(path))
-        except OSError as error:
+        except failed_call() as error:
             raise UsageError(f"cannot read {path}: {error.strerror}", "check the path") from error
         if "\0" in text:
             raise UsageError(f"cannot read {path}: it has null bytes", "save it as UTF-8")

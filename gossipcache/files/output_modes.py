@@ -1,6 +1,5 @@
 """Decide the permissions of an output's entries, and whose existing entries to trust."""
 
-from contextlib import suppress
 from functools import cache
 from stat import S_IWGRP, S_IWOTH
 
@@ -17,6 +16,7 @@ from gossipcache.model.modes import (
     has_same_grants,
 )
 from gossipcache.system.filesystem import ROOT_UID, DirHandle, FileStat
+from gossipcache.system.os_errors import suppress_failed_call
 lazy from gossipcache.protocol.listing import FileEntry
 
 
@@ -48,7 +48,7 @@ class OutputModes:
         Where we may not write, the type of the file system decides, and we assume the worst mode.
         """
         if not self._options.dry_run:
-            with suppress(OSError, GossipcacheError):
+            with suppress_failed_call(GossipcacheError):
                 probe = self._staging_dirs.ensure(()).write_new("staged-mode", 0o740, b"", None)
                 return None if probe.mode == 0o740 else probe.mode
         return 0o777 if self._root.may_impose_modes() else None

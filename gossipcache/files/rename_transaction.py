@@ -15,6 +15,7 @@ from gossipcache.files.output_options import OutputOptions
 from gossipcache.system.accelerators import is_refusal
 from gossipcache.system.chunks import CHUNK_BYTES, has_same_bytes, read_chunks
 from gossipcache.system.filesystem import Disk, DiskFile, FileStat
+from gossipcache.system.os_errors import failed_call, suppress_failed_call
 
 FILE_EXISTS_HINT = "add `overwrite=True` to replace it, or choose another output path"
 
@@ -88,7 +89,7 @@ class RenameTransaction:
     def _replace(self, staged: PathParts, target: PathParts) -> None:
         try:
             self.dirs.rename(staged, target, "exchange")
-        except OSError as error:
+        except failed_call() as error:
             if error.errno == errno.EBUSY:
                 self._mounted.append((staged, target))
             elif is_refusal(error):
@@ -116,17 +117,17 @@ class RenameTransaction:
     def roll_back(self, created: Iterable[PathParts]) -> None:
         """Restore replaced files and remove new ones, on a best-effort basis."""
         for staged, target in reversed(self._exchanged):
-            with suppress(OSError, GossipcacheError):
+            with suppress_failed_call(GossipcacheError):
                 if self._is_own_entry(target):
                     self.dirs.rename(staged, target, "exchange")
         # Remove entries individually, since other programs may have added files to our directories.
         for parts in reversed(list(created)):
             if any(parts[:length] in self._new for length in range(1, len(parts) + 1)):
-                with suppress(OSError, GossipcacheError):
+                with suppress_failed_call(GossipcacheError):
                     if self._is_own_entry(parts):
                         self.dirs.remove(parts)
         for staged, target in self._displaced:
-            with suppress(OSError, GossipcacheError):
+            with suppress_failed_call(GossipcacheError):
                 self.dirs.rename(staged, target, "new")
 
     def _is_own_entry(self, target: PathParts) -> bool:

@@ -4,7 +4,7 @@ This is the second step of `atomic_write`. Nobody else can reach an entry until 
 """
 
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import KW_ONLY, dataclass
 from pathlib import PurePath
 from stat import S_IRWXU, S_ISGID
@@ -17,6 +17,7 @@ from gossipcache.files.staging_dirs import STAGED_ENTRY_PREFIX, StagingDirs
 from gossipcache.model.modes import split_mask
 from gossipcache.system.accelerators import is_link_refusal
 from gossipcache.system.filesystem import DirHandle, Disk, DiskFile, FileStat
+from gossipcache.system.os_errors import failed_call, suppress_failed_call
 lazy from gossipcache.protocol.listing import FileEntry
 
 _MIN_BULK_SYNC_COUNT = 33
@@ -102,7 +103,7 @@ class StagedEntries:
             if attributes is not None:
                 directory.apply_inherited_access(existing, name)
             directory.link(existing, name)
-        except OSError as error:
+        except failed_call() as error:
             if not is_link_refusal(error):
                 raise
             if attributes is not None and directory.stat(name):
@@ -133,9 +134,9 @@ class StagedEntries:
                 if found is None or found.file_id != file.stat().file_id:
                     return False  # The path is gone, or we are in another mount namespace.
                 source.rename(path.name, directory, name, "new")
-                with suppress(OSError, GossipcacheError):
+                with suppress_failed_call(GossipcacheError):
                     source.symlink(str(self.dirs.locate(parts)), path.name)
-        except OSError:
+        except failed_call():
             return False
         self._record_file(parts, attributes)
         return True
@@ -241,7 +242,7 @@ class StagedEntries:
     def bulk_sync(self, entries: Collection[PathParts], *, min_count: int) -> None:
         """Flush many staged files to disk at once, which speeds up the individual syncs."""
         if len(entries) >= min_count:
-            with suppress(OSError):  # The per-file sync that follows will report the error.
+            with suppress_failed_call():  # The per-file sync that follows will report the error.
                 self.sync_files(entries)
 
     def sync_files(self, entries: Iterable[PathParts]) -> None:

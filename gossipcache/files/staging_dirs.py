@@ -5,7 +5,7 @@ same file system and have the same group. It is private to its owner. If a kille
 behind, a later export to the same directory removes it.
 """
 
-from contextlib import closing, suppress
+from contextlib import closing
 from zlib import crc32
 
 from gossipcache.errors import GossipcacheError, NoSpace, NotPermitted
@@ -13,6 +13,7 @@ from gossipcache.files.dir_handles import DirHandleCache, PathParts
 from gossipcache.files.output_options import OutputOptions
 from gossipcache.files.reserved_names import is_staging_dir_name, staging_dir_name
 from gossipcache.system.filesystem import WRITE_REFUSED_ERRNOS, DirHandle, DiskFile
+from gossipcache.system.os_errors import failed_call, suppress_failed_call
 
 STAGED_ENTRY_PREFIX = "staged-"
 _STALE_STAGING_AGE_NS = 86400 * 10**9
@@ -54,7 +55,7 @@ class StagingDirs:
                 file_stat = self._dirs.mkdir(parts).stat()
                 if not parent and file_stat is not None:
                     _remove_stale_staging_dirs(self._dirs.open(()), file_stat.mtime_ns, self.name)
-            except OSError as error:
+            except failed_call() as error:
                 if error.errno not in WRITE_REFUSED_ERRNOS:
                     raise
                 raise self._make_read_only_error(parent, str(error.strerror)) from error
@@ -72,7 +73,7 @@ class StagingDirs:
         """Remove the staging directories, including uncommitted entries and replaced files."""
         for staging in self._created:
             # Anything left over is removed by a later export.
-            with suppress(OSError, GossipcacheError):
+            with suppress_failed_call(GossipcacheError):
                 self._dirs.open(staging).clear()
                 self._dirs.remove(staging)
 
@@ -98,10 +99,10 @@ def _remove_stale_staging_dirs(directory: DirHandle, now_ns: int, token: str) ->
     if crc32(token.encode()) % exports_per_scan:
         return
     names: list[str] = []
-    with suppress(OSError):  # The directory may be writable but not readable.
+    with suppress_failed_call():  # The directory may be writable but not readable.
         names = directory.list_names()
     for name in filter(is_staging_dir_name, names):
-        with suppress(OSError, GossipcacheError):
+        with suppress_failed_call(GossipcacheError):
             with closing(directory.open_dir(name)) as staging:
                 if not _is_stale_staging_dir(staging, now_ns):
                     continue

@@ -19,8 +19,9 @@ from gossipcache.files.stat_cache import UNKNOWN_PATHS, CachedFile, StatCache
 from gossipcache.home.default_home import find_checkout_root, list_checkout_roots
 from gossipcache.home.directory import Home
 from gossipcache.home.private_files import make_private_directories, write_private_file
+from gossipcache.system.os_errors import failed_call, suppress_failed_call
 from gossipcache.system.packed import PackedMap, append_map, find_container
-from gossipcache.system.paths import is_present, read_if_present
+from gossipcache.system.paths import find_real_path, is_present, read_if_present
 
 MAX_UNUSED_S = 30 * 86400
 MAX_UNPACKED_BYTES = 2**21
@@ -41,7 +42,7 @@ class StatCacheFile:
 
     def load(self) -> StatCache:
         """Return the saved cache, or an empty one if it is missing, damaged or unreadable."""
-        with suppress(OSError, msgspec.DecodeError):
+        with suppress_failed_call(msgspec.DecodeError):
             return _read(self._path) or StatCache()
         return StatCache()
 
@@ -51,7 +52,7 @@ class StatCacheFile:
 
     def load_packed(self) -> tuple[StatCache, Mapping[bytes, CachedFile]]:
         """Like `load`, but return the `files` separately. If they are many, they stay encoded."""
-        with suppress(OSError, msgspec.DecodeError):
+        with suppress_failed_call(msgspec.DecodeError):
             body = _read_body(self._path) or memoryview(b"")
             if len(body) <= MAX_UNPACKED_BYTES:
                 cache = msgspec.msgpack.decode(body, type=StatCache)
@@ -117,7 +118,7 @@ class DeleteRecordFile:
     def save(self, record: StatCache) -> OSError | None:
         """Save `record` durably, or return the error of the disk. The old file is then intact."""
         path = self._root / self._names[0]
-        with suppress(OSError, msgspec.DecodeError):
+        with suppress_failed_call(msgspec.DecodeError):
             if _read(path) == record:  # An export that changes nothing waits for no sync.
                 os.utime(path)
                 return None
@@ -129,7 +130,7 @@ def _add_foreign_paths(record: StatCache, other: StatCache) -> None:
 
 
 def _derive_key(directory: PurePath | str) -> str:
-    return blake3(os.fsencode(os.path.realpath(directory))).hexdigest(16)
+    return blake3(os.fsencode(find_real_path(directory))).hexdigest(16)
 
 
 def _read(path: Path) -> StatCache | None:
@@ -161,9 +162,9 @@ def _write_with_checksum(path: Path, data: bytearray, *, sync: bool) -> OSError 
     try:
         make_private_directories(path.parent)
         write_private_file(path, data, sync=sync)
-    except OSError as error:
+    except failed_call() as error:
         return error
-    with suppress(OSError):
+    with suppress_failed_call():
         _remove_unused(path.parent)
     return None
 

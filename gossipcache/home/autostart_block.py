@@ -7,11 +7,12 @@ from contextlib import suppress
 from gossipcache.home.directory import Home
 from gossipcache.home.private_files import read_json_object, write_json_object
 from gossipcache.model.version import API_REVISION
+from gossipcache.system.os_errors import suppress_failed_call
 
 
 def block_autostart(home: Home, reason: str) -> None:
     """Keep commands from starting the node on demand, and the machine from doing so at boot."""
-    with suppress(OSError):  # The node must work even on a full or read-only disk.
+    with suppress_failed_call():  # The node must work even on a full or read-only disk.
         write_json_object(home.no_autostart_path, {"reason": reason})
 
 
@@ -21,7 +22,7 @@ def allow_autostart(home: Home) -> None:
     Their node would refuse the commands, and run without the checks of this build.
     """
     marker = {"reason": "a newer build has run it", "except_from_revision": API_REVISION}
-    with suppress(OSError):
+    with suppress_failed_call():
         if read_json_object(home.no_autostart_path) != marker:
             home.no_autostart_path.unlink(missing_ok=True)  # A full disk refuses only the write.
             write_json_object(home.no_autostart_path, marker)

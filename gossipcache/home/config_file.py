@@ -13,6 +13,7 @@ from gossipcache.home.command_locks import lock_config
 from gossipcache.home.directory import Home, SettingValues
 from gossipcache.home.private_files import write_private_file
 from gossipcache.home.settings import Settings, load_settings, parse_config, to_toml_value
+from gossipcache.system.os_errors import failed_call
 from gossipcache.system.paths import is_present, resolve_symlinks
 from gossipcache.system.text import read_typed_text
 lazy from gossipcache.system.disk import has_access
@@ -28,7 +29,7 @@ def read_config_text(home: Home) -> str:
         raise UsageError(
             f"{home.path} is not a directory", "use `home` to choose a different path"
         ) from error
-    except OSError as error:
+    except failed_call() as error:
         raise UsageError(
             f"cannot read {home.config_path}: {error}", "check its permissions"
         ) from error

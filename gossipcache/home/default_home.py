@@ -12,7 +12,8 @@ from gossipcache.home.directory import Home, find_existing_ancestor, get_per_hos
 from gossipcache.home.host import is_on_network_file_system
 from gossipcache.home.node_lock import find_host_holding_lock, has_run_on_this_host
 from gossipcache.home.private_files import get_user_temp_path, require_owned_by_user
-from gossipcache.system.paths import is_present
+from gossipcache.system.os_errors import failed_call
+from gossipcache.system.paths import find_real_path, is_present, seems_symlink
 
 ROOT_CACHE_PATH = "~root/.cache/gossipcache"
 FALLBACK_ROOT_CACHE_PATH = "/var/cache/gossipcache-root"
@@ -29,7 +30,7 @@ def resolve_home(path: str | None) -> Home:
         return Home(Path(os.path.expanduser(chosen)))
     try:
         return _choose_default_home()
-    except OSError as error:
+    except failed_call() as error:
         raise from_os_error(error) from error
 
 
@@ -126,10 +127,10 @@ def list_checkout_roots(home: Home) -> list[Path]:
         # The owner could not replace our files there, and could redirect our writes with symlinks.
         # Each home gets its own directory, because checkouts are pruned according to its store.
         caches = _find_root_cache(), FALLBACK_ROOT_CACHE_PATH
-        return [Path(f"{cache}/homes{os.path.realpath(home.path)}") for cache in caches]
+        return [Path(f"{cache}/homes{find_real_path(home.path)}") for cache in caches]
     # Hosts must not share checkouts, because each node prunes them according to its own store.
     # A symlink leads to another disk, which the user has chosen for its space.
-    if home.is_default and not home.is_per_host and not os.path.islink(home.path):
+    if home.is_default and not home.is_per_host and not seems_symlink(home.path):
         with suppress(RuntimeError):
             return [Path(_get_user_cache()), home.checkouts_path]
     return [home.checkouts_path]

@@ -8,11 +8,12 @@ import glob
 import os
 import re
 import sys
-from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from gossipcache.system.mounts import find_mount
+from gossipcache.system.os_errors import failed_call, suppress_failed_call
+from gossipcache.system.paths import find_real_path
 
 # 9p and virtiofs are omitted because they back the volumes of desktop containers, whose host name
 # changes with every run.
@@ -54,7 +55,7 @@ class ProcessIdentity(NamedTuple):
     def has_file_open(self, file: os.stat_result) -> bool:
         """Return whether this local process is known to have a descriptor of `file`."""
         for descriptor in glob.glob(f"/proc/{self.pid}/fd/*"):
-            with suppress(OSError):  # It was closed meanwhile.
+            with suppress_failed_call():  # It was closed meanwhile.
                 if os.path.samestat(os.stat(descriptor), file):
                     return True
         return False
@@ -101,7 +102,7 @@ def identify_process(pid: int) -> ProcessIdentity:
 
 def is_on_network_file_system(path: Path) -> bool:
     """Return whether `path`, which need not exist yet, is on a network file system."""
-    resolved = Path(os.path.realpath(path))  # Do this first, because it triggers the automounter.
+    resolved = Path(find_real_path(path))  # Do this first, because it triggers the automounter.
     mount = find_mount(resolved)
     if mount is None:
         return False
@@ -110,7 +111,7 @@ def is_on_network_file_system(path: Path) -> bool:
 
 def locate_in_file_system(path: Path) -> Path:
     """Return where `path` is in its own file system, of which a bind mount shows only a part."""
-    resolved = Path(os.path.realpath(path))
+    resolved = Path(find_real_path(path))
     mount = find_mount(resolved)
     if mount is None:
         return resolved
@@ -120,20 +121,23 @@ def locate_in_file_system(path: Path) -> Path:
 def _read_text(path: Path) -> str:
     try:
         return os.fsdecode(path.read_bytes())
-    except OSError:
+    except failed_call():
         return ""
 
 
 def _read_namespace(kind: str) -> str:
     try:
         return os.readlink(f"/proc/self/ns/{kind}")
-    except OSError:
+    except failed_call():
         return ""
 
 
 def get_umask() -> int:
     """Return the umask of this process, without changing it if `/proc` is available."""
-    with suppress(OSError), open("/proc/self/status", encoding="ascii", errors="replace") as status:
+    with (
+        suppress_failed_call(),
+        open("/proc/self/status", encoding="ascii", errors="replace") as status,
+    ):
         for line in status:
             if line.startswith("Umask:"):
                 return int(line.split()[1], 8)

@@ -2,11 +2,11 @@
 
 import os
 import subprocess
-from contextlib import suppress
 
 from gossipcache.errors import Conflict
 from gossipcache.home.directory import Home
 from gossipcache.home.identity import is_member
+from gossipcache.system.os_errors import suppress_failed_call
 
 LOGIN_TIMEOUT_S = 15.0
 # Files such as `.bashrc` return early unless the shell is interactive, so we search their text.
@@ -21,7 +21,7 @@ def get_shell() -> str:
 
 def is_true_at_login(command: bytes) -> bool:
     """Return whether `command` succeeds in a login shell."""
-    with suppress(OSError, subprocess.TimeoutExpired):
+    with suppress_failed_call(subprocess.TimeoutExpired):
         result = subprocess.run(
             [get_shell(), "-l"],
             input=b"%s && exit %d\n" % (command, _SUCCESS_EXIT_CODE),

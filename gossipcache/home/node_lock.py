@@ -9,7 +9,7 @@ import os
 import re
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Literal
 
@@ -18,6 +18,7 @@ from gossipcache.home.directory import Home, suggest_moving_home
 from gossipcache.home.file_lock import NO_FLOCK_ERRNOS, FileLock
 from gossipcache.home.host import ProcessIdentity, get_host_name, identify_process
 from gossipcache.home.private_files import read_json_object, write_json_object, write_private_file
+from gossipcache.system.os_errors import failed_call, suppress_failed_call
 from gossipcache.system.paths import is_present, read_if_present
 lazy from gossipcache.system.build import compute_build_id
 
@@ -59,7 +60,7 @@ def lock_node(home: Home) -> Iterator[None]:
             raise HomeInUse(f"{holder} is already running a node in {home.path}")
         # A killed node leaves this file behind, and its pid may have been reused.
         _remove_running_node_file(home)
-        with suppress(OSError):  # The node must start even on a full or read-only disk.
+        with suppress_failed_call():  # The node must start even on a full or read-only disk.
             _record_lock_holder(home, {})
             if not has_run_on_this_host(home):
                 hosts = (*_read_hosts(home), get_host_name())
@@ -78,7 +79,7 @@ def is_locked(home: Home) -> bool:
     with FileLock(home.lock_path) as lock:
         try:
             return not lock.acquire(0.0, shared=True)  # Shared, so that checks do not collide.
-        except OSError as error:
+        except failed_call() as error:
             if error.errno not in (*NO_FLOCK_ERRNOS, errno.EPERM):
                 raise
             return False  # The file system has no locks, so no node can have started.
@@ -191,11 +192,11 @@ def _record_lock_holder(home: Home, details: dict[str, Any]) -> None:
 
 
 def _read_running_record(home: Home) -> dict[str, Any]:
-    with suppress(OSError):  # The lock decides whether a node runs. This only describes it.
+    with suppress_failed_call():  # The lock decides whether a node runs. This only describes it.
         return read_json_object(home.running_path)
     return {}
 
 
 def _remove_running_node_file(home: Home) -> None:
-    with suppress(OSError):  # The disk may be read-only.
+    with suppress_failed_call():  # The disk may be read-only.
         home.running_path.unlink(missing_ok=True)

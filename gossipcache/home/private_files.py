@@ -16,6 +16,7 @@ from gossipcache.errors import (
     IntegrityError,
     NotPermitted,
 )
+from gossipcache.system.os_errors import failed_call, suppress_failed_call
 from gossipcache.system.paths import is_dir, make_os_error, read_if_present
 from gossipcache.system.text import decode_typed_text, extract_value
 
@@ -46,7 +47,7 @@ def suggest_chown(path: Path | str | None) -> str | None:
     if path is None:  # Not every `OSError` has a `filename`.
         return None
     entry = Path(path)
-    with suppress(OSError):
+    with suppress_failed_call():
         while entry != entry.parent and not os.path.lexists(entry):  # Root's are private.
             entry = entry.parent
         user = os.geteuid()
@@ -72,7 +73,7 @@ def open_private_file(path: Path, flags: int) -> int:
     """Open a file without following symlinks, creating it with mode 0600 if it is missing."""
     descriptor = os.open(path, flags | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
     if os.fstat(descriptor).st_mode & 0o600 != 0o600:
-        with suppress(OSError):
+        with suppress_failed_call():
             os.fchmod(descriptor, 0o600)
     return descriptor
 
@@ -91,13 +92,13 @@ def write_private_file(path: Path, data: bytes | bytearray, *, sync: bool = True
             if sync:
                 os.fsync(descriptor)
         os.replace(staged, path)
-    except OSError as error:
+    except failed_call() as error:
         staged.unlink(missing_ok=True)
         error.filename = error.filename or str(path)
         raise
     if not sync:
         return
-    with suppress(OSError):  # Not every directory can be opened or synced.
+    with suppress_failed_call():  # Not every directory can be opened or synced.
         directory = os.open(path.parent, os.O_RDONLY | os.O_CLOEXEC)
         try:
             os.fsync(directory)
@@ -112,7 +113,7 @@ def read_secret_file(path: Path) -> bytes:
     """
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    except OSError as error:
+    except failed_call() as error:
         hint = suggest_chown(path) or "check the file's owner and mode"
         raise NotPermitted(f"cannot read {path}: {error.strerror}", hint) from error
     with os.fdopen(descriptor, "rb") as file:
@@ -123,7 +124,7 @@ def read_secret_file(path: Path) -> bytes:
 
 def _restrict_secret_mode(descriptor: int, path: Path) -> None:
     # Kubernetes makes all files in a volume group-readable (`fsGroup`) on every mount.
-    with suppress(OSError):
+    with suppress_failed_call():
         # With a symlink, another user could make root change the mode of any file.
         if path.lstat().st_uid in (0, os.fstat(descriptor).st_uid):
             os.fchmod(descriptor, 0o600)
@@ -144,7 +145,7 @@ def _supports_file_modes(directory: Path) -> bool:
     probe = directory / f".mode.{os.getpid()}"
     try:
         descriptor = os.open(probe, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-    except OSError:
+    except failed_call():
         return True
     try:
         return not os.fstat(descriptor).st_mode & 0o077
@@ -190,7 +191,7 @@ def open_log(path: Path) -> Iterator[int]:
     """Open a log for appending, or /dev/null if its disk is read-only."""
     try:
         descriptor = open_private_file(path, os.O_WRONLY | os.O_APPEND)
-    except OSError as error:
+    except failed_call() as error:
         if error.errno != errno.EROFS:
             raise
         descriptor = os.open(os.devnull, os.O_WRONLY)

@@ -11,6 +11,7 @@ lazy import pwd
 
 from gossipcache.errors import NodeNotRunning, NodeUnreachable, NotPermitted
 from gossipcache.home.directory import SYSTEM_SOCKET, Home
+from gossipcache.system.os_errors import failed_call
 lazy from gossipcache.home.autostart_block import find_autostart_obstacle
 lazy from gossipcache.home.identity import is_member
 
@@ -62,7 +63,7 @@ def explain_missing_node(home: Home) -> NodeUnreachable:
 def _explain_how_to_get_access() -> str:
     try:
         group, user = grp.getgrgid(os.lstat(SYSTEM_SOCKET).st_gid), pwd.getpwuid(os.geteuid())
-    except OSError, KeyError:  # The user or the group has no name.
+    except failed_call(), KeyError:  # The user or the group has no name.
         return "ask an administrator for access"
     if group.gr_gid in os.getgrouplist(user.pw_name, user.pw_gid):
         return f"log in again to activate your membership of the group {group.gr_name}"

@@ -12,7 +12,7 @@ from pathlib import Path, PurePath
 
 from gossipcache.errors import UsageError
 from gossipcache.home.host import locate_in_file_system
-from gossipcache.system.paths import is_present
+from gossipcache.system.paths import find_real_path, is_present
 
 
 def check_spares_user_home(output: PurePath, hint: str) -> None:
@@ -26,9 +26,9 @@ def check_spares_user_home(output: PurePath, hint: str) -> None:
 def contains_user_home(directory: PurePath) -> bool:
     """Return whether `directory` is the user's home directory, or lies above it."""
     # A `..` may follow a directory that the command has yet to create.
-    resolved = Path(os.path.realpath(directory))
+    resolved = Path(find_real_path(directory))
     for home in _iter_user_homes():
-        for spelling in (home, Path(os.path.realpath(home)), locate_in_file_system(home)):
+        for spelling in (home, Path(find_real_path(home)), locate_in_file_system(home)):
             # From a directory above the home, some tail of its path leads down to it.
             for start in range(1, len(spelling.parts) + 1):
                 if _is_home(resolved.joinpath(*spelling.parts[start:]), home):
@@ -40,7 +40,7 @@ def _is_home(path: Path, home: Path) -> bool:
     try:
         return is_present(path) and is_present(home) and path.samefile(home)
     except PermissionError:  # `$HOME` may be that of another user, and must not stop every delete.
-        return path == Path(os.path.realpath(home))
+        return path == Path(find_real_path(home))
 
 
 def _iter_user_homes() -> Iterator[Path]:

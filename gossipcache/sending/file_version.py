@@ -16,7 +16,7 @@ import errno
 import threading
 import time
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import dataclass
 from operator import attrgetter
 from pathlib import PurePath
@@ -34,6 +34,7 @@ from gossipcache.system.mapped_writes import (
     may_have_mapped_writer,
     try_read_lease,
 )
+from gossipcache.system.os_errors import failed_call, suppress_failed_call
 
 MAX_CAPTURE_ROUNDS = 8
 """How often a capture goes on with what has been appended. Each round is shorter than the last."""
@@ -71,7 +72,7 @@ class FileVersion:
 
     def hold(self) -> None:
         """Keep the file open until `release`, so that it no longer needs its name."""
-        with suppress(OSError):  # A read finds out why.
+        with suppress_failed_call():  # A read finds out why.
             self._held = self._open()
 
     def release(self) -> None:
@@ -134,7 +135,7 @@ class FileVersion:
             if self._may_be_appending(found):
                 time.sleep(CLOCK_TICK_NS / 10**9)
                 data, found = self._read_with_stat(offset, count)
-        except OSError as error:
+        except failed_call() as error:
             self._record_error(error)
             return None
         self._compare(found)
@@ -172,7 +173,7 @@ class FileVersion:
 
     def _record_error(self, error: OSError) -> None:
         has_changed = False
-        with suppress(OSError):
+        with suppress_failed_call():
             has_changed = not is_same_version(OsDisk().stat(self.path), self.stamp)
         if isinstance(error, PermissionError) or not has_changed:
             error.filename = self.path
@@ -191,7 +192,7 @@ class FileVersion:
         """
         if self.has_grown or self.is_rewritten or self.digest is None:
             return
-        with suppress(OSError, IntegrityError):
+        with suppress_failed_call(IntegrityError):
             found = self.stat()
             is_longer = found.size > self.stamp.size
             may_be_halfway = self.may_have_writer and self._content is not None
@@ -232,7 +233,7 @@ class FileVersion:
         """Like `DiskFile.find_data`. Only a later read shows whether it was the right version."""
         if self._content is not None:
             return start, end
-        with suppress(OSError), closing(self._open()) as file:
+        with suppress_failed_call(), closing(self._open()) as file:
             start, end = file.find_data(start, end)
         return start, end
 
@@ -254,7 +255,7 @@ class FileVersion:
         try:
             with closing(self._open()) as file:
                 return try_read_lease(file, file.stat().device)
-        except OSError as error:
+        except failed_call() as error:
             return error.errno
 
 

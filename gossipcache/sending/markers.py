@@ -16,6 +16,7 @@ from pathlib import Path, PurePath
 
 from gossipcache.errors import Conflict
 from gossipcache.files.reserved_names import staging_dir_name
+from gossipcache.system.os_errors import failed_call
 from gossipcache.system.paths import is_present
 
 
@@ -92,7 +93,7 @@ def _select_present(directory: Path, names: set[str]) -> set[str]:
     try:
         # Unlike a lookup, opening a directory makes NFS ask the server for its entries.
         return names.intersection(os.listdir(directory))
-    except OSError:  # We may be allowed to search a directory, but not to list it.
+    except failed_call():  # We may be allowed to search a directory, but not to list it.
         return {name for name in names if is_present(directory / name)}
 
 

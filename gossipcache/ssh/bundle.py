@@ -36,6 +36,7 @@ from gossipcache.model.version import __version__
 from gossipcache.ssh.shell import read_script
 from gossipcache.system.build import NUMPY_SIZES, RUNTIME_SIZES
 from gossipcache.system.compression import has_zstandard
+from gossipcache.system.os_errors import suppress_failed_call
 
 _HOST_MODULES = (
     "gossipcache.cli.remote",
@@ -220,7 +221,7 @@ def _collect_own_files(scripts: Mapping[str, str]) -> dict[str, bytes]:
 
 def _list_requirements() -> list[str]:
     # The metadata of an editable installation may be older than the source, and a copy has none.
-    with suppress(OSError, ValueError, KeyError):
+    with suppress_failed_call(ValueError, KeyError):
         project = tomllib.loads((_PACKAGE.parent / "pyproject.toml").read_text())["project"]
         if project["name"] == "gossipcache":
             return list(project["dependencies"])

@@ -11,7 +11,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from importlib.util import find_spec
 
 from gossipcache.errors import Interrupted, ProtocolError
@@ -36,6 +36,7 @@ from gossipcache.ssh.messages.common import (
 from gossipcache.ssh.messages.send import MAX_COMPARE_BYTES
 from gossipcache.ssh.striping import Merger, Splitter, start_daemon_thread
 from gossipcache.system.build import is_copy, locate_copies
+from gossipcache.system.os_errors import suppress_failed_call
 
 EXIT_TIMEOUT_S = 3.0
 """How long the process may take to save its progress once the sender is gone."""
@@ -88,7 +89,7 @@ class SenderChannel:
 
     def _write(self, frame: bytearray) -> None:
         data = memoryview(frame)
-        with suppress(OSError):  # The reader notices that the sender is gone.
+        with suppress_failed_call():  # The reader notices that the sender is gone.
             while data:
                 data = data[os.write(self._output, data) :]
 
@@ -150,7 +151,7 @@ class SenderChannel:
 
     def _read_messages(self) -> None:
         _widen_pipe(_STDIN)
-        with suppress(OSError, ProtocolError):
+        with suppress_failed_call(ProtocolError):
             while self._wait_for_room() and (data := self._read_before_timeout()):
                 for message, size_bytes in self._parser.feed(data):
                     self._deliver(message, size_bytes)
@@ -197,7 +198,7 @@ class SenderChannel:
 
 
 def _widen_pipe(descriptor: int) -> None:
-    with suppress(OSError):  # With the default size, we would wake up for every packet.
+    with suppress_failed_call():  # With the default size, we would wake up for every packet.
         fcntl.fcntl(descriptor, fcntl.F_SETPIPE_SZ, _READ_BYTES)
 
 

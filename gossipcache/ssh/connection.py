@@ -50,6 +50,7 @@ from gossipcache.ssh.striping import Merger, Splitter
 from gossipcache.system.chunks import ByteProgressCallback, ignore_progress
 from gossipcache.system.concurrency import unwrap_single_error
 from gossipcache.system.filesystem import Buffer
+from gossipcache.system.os_errors import suppress_failed_call
 
 _log = logging.getLogger(__name__)
 
@@ -216,7 +217,7 @@ class HostConnection:
         """Let whole blocks pass in one call. The kernel allows a user only so many wide pipes."""
         self._read_bytes = BLOCK_BYTES
         for pipe in (self._stdin, self._stdout):
-            with suppress(OSError):
+            with suppress_failed_call():
                 fcntl.fcntl(pipe.fileno(), fcntl.F_SETPIPE_SZ, BLOCK_BYTES)
 
     def _log_message(self, verb: str, message: Message) -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from gossipcache.errors import UsageError, explain_process_limits
+from gossipcache.system.os_errors import failed_call
 from gossipcache.system.text import read_typed_text, strip_quotes
 
 _HOST_PATTERN = r"(\w[\w.@-]*@)?[\w:][\w.:%-]*"
@@ -214,5 +215,5 @@ def list_slurm_hosts() -> list[str]:
         command = ["scontrol", "show", "hostnames", node_list]
         with explain_process_limits():
             return subprocess.check_output(command, text=True).split()
-    except (OSError, subprocess.CalledProcessError) as error:
+    except (failed_call(), subprocess.CalledProcessError) as error:
         raise UsageError(f"cannot list the job's nodes: {error}", hint) from error

@@ -21,6 +21,7 @@ import trio
 
 from gossipcache.errors import explain_process_limits
 from gossipcache.ssh.launcher import Launcher
+from gossipcache.system.os_errors import failed_call
 
 DisplayFactory = Callable[[], AbstractContextManager[object]]
 """Returns a context manager that draws on the terminal, and erases its drawing at the end."""
@@ -78,7 +79,7 @@ def is_in_foreground() -> bool:
     try:
         with _open_terminal() as terminal:
             return os.tcgetpgrp(terminal.fileno()) == os.getpgrp()
-    except OSError:
+    except failed_call():
         return False
 
 

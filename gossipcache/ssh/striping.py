@@ -11,8 +11,9 @@ import os
 import struct
 import threading
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from itertools import count
+
+from gossipcache.system.os_errors import suppress_failed_call
 
 FRAME_BYTES = 64 * 1024
 MAX_FRAMES_AHEAD = 512
@@ -43,7 +44,7 @@ class Splitter:
         self._lane_count = 1
 
     def _feed_lane(self, index: int, descriptor: int) -> None:
-        with suppress(OSError), open(descriptor, "wb") as lane:
+        with suppress_failed_call(), open(descriptor, "wb") as lane:
             while index < self._lane_count and (frame := self._take_frame()):
                 lane.write(frame)
                 lane.flush()
@@ -97,7 +98,7 @@ class Merger:
                 raise EOFError
             return data
 
-        with suppress(OSError, EOFError), open(descriptor, "rb") as lane:
+        with suppress_failed_call(EOFError), open(descriptor, "rb") as lane:
             while not self._has_ended:
                 number, size = HEADER.unpack(read_exactly(HEADER.size))
                 if size > FRAME_BYTES or not self._add_frame(number, read_exactly(size)):
@@ -125,7 +126,7 @@ class Merger:
             return data
 
     def _write_in_order(self, descriptor: int) -> None:
-        with suppress(OSError), open(descriptor, "wb") as output:
+        with suppress_failed_call(), open(descriptor, "wb") as output:
             while data := self._take_frame():
                 output.write(data)
                 output.flush()

@@ -12,11 +12,11 @@ import errno
 import os
 import stat
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import PurePath
 from typing import Protocol
 
 from gossipcache.errors import DISK_FULL_ERRNOS
+from gossipcache.system.os_errors import failed_call, suppress_failed_call
 
 _DISK_FAILURE_ERRNOS = frozenset(
     (errno.EIO, errno.EROFS, errno.EUCLEAN, errno.EBADMSG, errno.ESTALE, errno.ENOTCONN)
@@ -47,7 +47,7 @@ def try_call[*Ts](call: Callable[[*Ts], object], *arguments: *Ts) -> bool:
     """Make an optional system call, and return False if it is refused."""
     try:
         call(*arguments)
-    except OSError as error:
+    except failed_call() as error:
         if not is_refusal(error):
             raise
         return False
@@ -56,7 +56,7 @@ def try_call[*Ts](call: Callable[[*Ts], object], *arguments: *Ts) -> bool:
 
 def advise_socket(target: _Socket, level: int, option: int, value: int) -> None:
     """Set an option that only tunes a socket. A sandbox such as gVisor lacks some of them."""
-    with suppress(OSError):
+    with suppress_failed_call():
         target.setsockopt(level, option, value)
 
 

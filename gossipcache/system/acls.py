@@ -5,6 +5,7 @@ import os
 import struct
 
 from gossipcache.model.modes import UNKNOWN_ACL, Acl
+from gossipcache.system.os_errors import failed_call
 
 ACCESS_ACL = "system.posix_acl_access"
 DEFAULT_ACL = "system.posix_acl_default"
@@ -22,6 +23,6 @@ def read_acl(file: str | int, attribute: str = ACCESS_ACL, *, follow_symlinks: b
     """
     try:
         data = os.getxattr(file, attribute, follow_symlinks=follow_symlinks)
-    except OSError as error:
+    except failed_call() as error:
         return () if error.errno in _NO_ACL_ERRNOS else UNKNOWN_ACL
     return tuple(struct.iter_unpack("<HHI", data[_HEADER_BYTES:]))

@@ -3,13 +3,13 @@
 import os
 import sys
 from collections.abc import Iterator
-from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
 from blake3 import blake3
 
 from gossipcache.model.version import __version__
+from gossipcache.system.os_errors import failed_call, suppress_failed_call
 
 BUILDS_NAME = "gossipcache-builds"
 """The directory in which `send` and `cluster add` put their copies. It holds nothing else."""
@@ -34,7 +34,7 @@ def has_installation_changed() -> bool:
     """Return whether the running build has been removed from the disk, or replaced there."""
     try:
         return compute_build_id() != _hash_source() or not os.path.exists(sys.prefix)
-    except OSError as error:
+    except failed_call() as error:
         return isinstance(error, FileNotFoundError)
 
 
@@ -88,7 +88,7 @@ def find_damaged_file() -> str | None:
             try:
                 if str(os.stat(path).st_size) != size:
                     return path
-            except OSError:
+            except failed_call():
                 return path
     return None
 
@@ -101,7 +101,7 @@ def protect_copy(user: str) -> None:
     if not is_copy():
         return
     link = Path(sys.prefix).with_name(f"{user}-{os.uname().nodename}")
-    with suppress(OSError):  # A node must start even on a full disk.
+    with suppress_failed_call():  # A node must start even on a full disk.
         draft = link.with_name(f"{link.name}-{os.getpid()}")
         draft.symlink_to(Path(sys.prefix).name)
         draft.rename(link)

@@ -5,10 +5,11 @@ child exits, and would prevent a node from noticing that its client was killed.
 """
 
 import os
-from contextlib import suppress
 from threading import RLock
 from typing import Protocol
 from weakref import WeakSet
+
+from gossipcache.system.os_errors import suppress_failed_call
 
 fork_lock = RLock()
 """A lock that blocks fork() in other threads.
@@ -49,7 +50,8 @@ def _finish_fork() -> None:
 def _close_inherited_descriptors() -> None:
     for owner in list(_close_after_fork):
         descriptor = owner.detach()
-        with suppress(OSError):  # The descriptor is -1, or was closed without its owner knowing.
+        # The descriptor is -1, or was closed without its owner knowing.
+        with suppress_failed_call():
             os.close(descriptor)
     _close_after_fork.clear()
     fork_lock.release()

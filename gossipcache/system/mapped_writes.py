@@ -13,11 +13,11 @@ import os
 import re
 import signal
 import time
-from contextlib import suppress
 from functools import lru_cache
 
 from gossipcache.system.filesystem import DiskFile, FileStat
 from gossipcache.system.mounts import read_mounts
+from gossipcache.system.os_errors import failed_call, suppress_failed_call
 
 MAX_WRITEBACK_AGE_NS = 60 * 10**9
 """Writes through mmap(2) change the mtime once after each writeback, and so at least this often."""
@@ -78,7 +78,7 @@ def try_read_lease(file: DiskFile, device: int) -> int | None:
         fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)
         fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_RDLCK)
         fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
-    except OSError as error:
+    except failed_call() as error:
         return error.errno
     return None
 
@@ -107,6 +107,6 @@ def _read_types(_period: float) -> dict[int, str]:
 def _list_mapped_inodes() -> frozenset[int]:
     inodes: set[int] = set()
     for pid in filter(str.isdigit, os.listdir("/proc")):
-        with suppress(OSError), open(f"/proc/{pid}/maps", "rb") as maps:
+        with suppress_failed_call(), open(f"/proc/{pid}/maps", "rb") as maps:
             inodes.update(map(int, _SHARED_MAPPING.findall(maps.read())))
     return frozenset(inodes)

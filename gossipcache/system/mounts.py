@@ -5,6 +5,8 @@ import re
 from pathlib import Path
 from typing import NamedTuple
 
+from gossipcache.system.os_errors import failed_call
+
 MOUNT_TABLE = Path("/proc/self/mountinfo")
 
 
@@ -24,7 +26,7 @@ def read_mounts() -> list[Mount]:
     """Return the mounts, earliest first, or none if `/proc` is missing."""
     try:
         table = os.fsdecode(MOUNT_TABLE.read_bytes())
-    except OSError:
+    except failed_call():
         return []
     return [_parse_mount(line) for line in table.split("\n")[:-1]]
 

@@ -3,7 +3,8 @@
 import os
 import resource
 import threading
-from contextlib import suppress
+
+from gossipcache.system.os_errors import suppress_failed_call
 
 TARGET_OPEN_FILE_LIMIT = 65_536
 """Target for RLIMIT_NOFILE. The usual default of 1,024 is too low for a node with many peers."""
@@ -58,6 +59,6 @@ def _set_resource_limit(limit: int, desired: int) -> None:
     """Set a resource limit to `desired`, falling back to the hard limit."""
     _, hard = resource.getrlimit(limit)
     for limits in ((desired, hard), (desired, desired), (hard, hard)):
-        with suppress(OSError, ValueError):
+        with suppress_failed_call(ValueError):
             resource.setrlimit(limit, limits)
             return

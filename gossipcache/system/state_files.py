@@ -12,6 +12,7 @@ from pathlib import PurePath
 
 from gossipcache.errors import GossipcacheError
 from gossipcache.system.filesystem import Disk
+from gossipcache.system.os_errors import failed_call
 
 
 def read_state_file(disk: Disk, path: PurePath, max_bytes: int, consequence: str) -> bytes | None:
@@ -28,7 +29,7 @@ def explain_read_error(path: PurePath, consequence: str) -> Iterator[None]:
     """Turn EIO into an error whose hint says what happens without the file: `consequence`."""
     try:
         yield
-    except OSError as error:
+    except failed_call() as error:
         if error.errno != errno.EIO:
             raise
         move = shlex.join(("mv", str(path), f"{path}.bad"))

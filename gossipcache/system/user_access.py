@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path, PurePath
 
+from gossipcache.system.os_errors import failed_call
+
 
 def may_user_connect(uid: int, path: PurePath) -> bool:
     """Return whether the modes of the socket at `path` and of its directories admit `uid`.
@@ -20,7 +22,7 @@ def may_user_connect(uid: int, path: PurePath) -> bool:
             all(_read_permissions(step, uid, groups) & needed for step, needed in steps)
             for groups in _iter_group_sets(uid)
         )
-    except OSError:
+    except failed_call():
         return False
 
 
@@ -39,7 +41,7 @@ def _read_permissions(path: Path, uid: int, groups: list[int]) -> int:
 def _has_acl(path: Path) -> bool:
     try:
         return "system.posix_acl_access" in os.listxattr(path)
-    except OSError as error:
+    except failed_call() as error:
         if error.errno != errno.ENOTSUP:
             raise
         return False

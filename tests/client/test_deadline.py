@@ -3,9 +3,11 @@
 import fcntl
 import os
 import select
+import shutil
 import signal
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -387,3 +389,36 @@ def test_exception_of_progress_callback_passes_through(
         cache.import_file(tmp_path / "tree", progress=log_to_missing_file)
     with pytest.raises(FileNotFoundError):
         cache.get("x", progress=log_to_missing_file)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["stat", "lstat", "open", "fstat", "unlink", "rmdir"])
+def test_export_ends_whichever_system_call_an_alarm_interrupts(daemon, tmp_path, name) -> None:
+    def interrupt(*arguments, **options):
+        nonlocal countdown
+        is_ours = threading.current_thread() is threading.main_thread()
+        countdown -= is_ours
+        if is_ours and countdown == 0:
+            raise alarm
+        return real(*arguments, **options)
+
+    (tmp_path / "source/sub").mkdir(parents=True)
+    (tmp_path / "source/sub/file").write_text("data")
+    daemon.cache.import_file(tmp_path / "source")
+    output = tmp_path / "outputs/output"
+    output.parent.mkdir()
+    daemon.cache.export("source", output)
+    real, alarm, countdown = getattr(os, name), TimeoutError("alarm"), 0
+    for position in range(1, 500):
+        shutil.rmtree(output.parent)
+        output.parent.mkdir()
+        countdown = position
+        try:
+            with mock.patch.object(os, name, interrupt):
+                daemon.cache.export("source", output)
+        except TimeoutError as error:
+            raised = error
+        else:
+            break
+        assert raised is alarm
+    assert countdown > 0, f"call {position} was interrupted, and the export went on"

@@ -26,15 +26,15 @@ import msgspec
 
 from gossipcache.client.checkouts.repair import repair_checkout, verify_checkout
 from gossipcache.client.transport.api import ControlClient
-from gossipcache.client.transport.caller_errors import convert_os_error
 from gossipcache.client.transport.deadline import Deadline
-from gossipcache.errors import Conflict, GossipcacheError, NoSpace
+from gossipcache.errors import Conflict, GossipcacheError, NoSpace, normalize_error
 from gossipcache.home.file_lock import FileLock
 from gossipcache.model.ids import derive_task_id, is_hex_digest
 from gossipcache.model.results import ClusterEntry, StoreLookup
 from gossipcache.model.units import format_size
 from gossipcache.requests import MAX_BATCH_ENTRIES, HexDigest, LookupRequest, TaskQuery
 from gossipcache.system.disk import OsDisk
+from gossipcache.system.os_errors import failed_call, suppress_failed_call
 
 ORPHAN_TTL_S = 3600.0
 MAX_VERSIONS_PER_TASK = 2
@@ -103,7 +103,7 @@ class CheckoutCache:
                 f" export(), or run 'gossipcache node restart --quota {size_gib}GiB'",
             )
         if size_bytes >= MIN_FRACTION_FOR_EARLY_PRUNE * store.quota_bytes:
-            with suppress(GossipcacheError, OSError):
+            with suppress_failed_call(GossipcacheError):
                 checkouts = self.scan()
                 store = look_up(list_task_ids(checkouts))
                 self._remove_checkouts(_select_expired(checkouts, store, size_bytes))
@@ -131,7 +131,7 @@ class CheckoutCache:
         task_id = directory.parent.name
         try:
             with _lock_checkout_directory(directory, back_off):
-                with suppress(OSError):  # A repair cures some causes, and reports the others.
+                with suppress_failed_call():  # A repair cures some causes, and reports the others.
                     is_new = not verify_checkout(path)
                 if is_new:
                     _save_members(directory, members)
@@ -143,11 +143,11 @@ class CheckoutCache:
                             "stop that program, or use export() for a copy of your own",
                         )
                 before_use(path)
-                with suppress(OSError):
+                with suppress_failed_call():
                     _touch(directory / ".lock")
                     (directory / ".orphaned").unlink()
-        except (NoSpace, OSError) as error:
-            failure = convert_os_error(error) if isinstance(error, OSError) else error
+        except (NoSpace, failed_call()) as error:
+            failure = normalize_error(error)
             if not isinstance(failure, NoSpace):
                 raise failure from error
             self._prune_after_get(task_id, look_up, is_new=True)
@@ -163,12 +163,12 @@ class CheckoutCache:
         self, task_id: str, look_up: LookUpTasks, *, is_new: bool, spared: Path | None = None
     ) -> None:
         # A scan after every call would make getting many small files quadratic.
-        with suppress(GossipcacheError, OSError):
+        with suppress_failed_call(GossipcacheError):
             stamp = self.path / ".pruned"
             is_due = not stamp.exists() or abs(_get_age_s(stamp)) >= PRUNE_INTERVAL_S
             if is_due or (is_new and len(os.listdir(self.path)) <= MAX_TASKS_FOR_FULL_SCAN):
                 checkouts = self.scan()
-                with suppress(OSError):  # A full disk must not prevent pruning.
+                with suppress_failed_call():  # A full disk must not prevent pruning.
                     _touch(stamp)
             elif is_new:
                 checkouts = self._scan_task(task_id)
@@ -248,7 +248,10 @@ class CheckoutCache:
         for checkout in checkouts:
             directory = checkout.directory
             give_up = Deadline(0).check
-            with suppress(GossipcacheError, OSError), _lock_checkout_directory(directory, give_up):
+            with (
+                suppress_failed_call(GossipcacheError),
+                _lock_checkout_directory(directory, give_up),
+            ):
                 if not _is_used_since_scan(checkout):
                     # Rename first, so that `get` never finds a half-removed directory.
                     directory.rename(self.path / f"{_TRASH_PREFIX}{os.urandom(8).hex()}")
@@ -261,7 +264,7 @@ class CheckoutCache:
     def _empty_trash(self) -> None:
         for name in _list_directory(self.path):
             if name.startswith(_TRASH_PREFIX):
-                with suppress(OSError):
+                with suppress_failed_call():
                     OsDisk().remove(self.path / name)
 
 
@@ -306,7 +309,7 @@ def _select_expired(
         # Content larger than the quota is never stored, so its absence means nothing.
         is_oversized = is_newest and checkout.size_bytes > store.quota_bytes
         if is_current or (is_recent and _is_stored(checkout, store)):
-            with suppress(OSError):
+            with suppress_failed_call():
                 marker.unlink()
         elif not is_recent or (not is_oversized and _start_or_check_grace_period(marker)):
             yield checkout
@@ -323,7 +326,7 @@ def _select_expired(
 
 def _start_or_check_grace_period(marker: Path) -> bool:
     """Return whether the grace period in `marker` is over, starting it if there is no marker."""
-    with suppress(OSError):
+    with suppress_failed_call():
         if marker.exists():
             return _get_age_s(marker) >= ORPHAN_TTL_S
         _touch(marker)
@@ -377,7 +380,7 @@ def _save_members(directory: Path, members: Sequence[ClusterEntry]) -> None:
 
 def _load_members(directory: Path) -> tuple[tuple[str, str], ...]:
     """Without them, the checkout of a folder expires like any that the store lacks."""
-    with suppress(OSError, msgspec.DecodeError):
+    with suppress_failed_call(msgspec.DecodeError):
         data = (directory / ".members").read_bytes()
         return msgspec.msgpack.decode(data, type=tuple[tuple[HexDigest, str], ...])
     return ()
@@ -407,7 +410,7 @@ def _lock_checkout_directory(directory: Path, back_off: Callable[[str], None]) -
 def _list_directory(directory: Path) -> list[str]:
     try:
         return os.listdir(directory)
-    except OSError:
+    except failed_call():
         return []
 
 

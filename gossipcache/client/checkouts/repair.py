@@ -16,7 +16,6 @@ import os
 import stat
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -26,6 +25,7 @@ from gossipcache.files.reserved_names import has_reserved_name
 from gossipcache.files.stat_cache import CLOCK_TICK_NS, FileStamp, is_settled
 from gossipcache.protocol.blob import LARGE_FILE_BYTES
 from gossipcache.system.disk import OsDisk
+from gossipcache.system.os_errors import suppress_failed_call
 from gossipcache.system.paths import is_present, suppress_absent
 
 MIN_AWAITED_ENTRIES = 256
@@ -96,7 +96,7 @@ def verify_checkout(path: Path) -> bool:
         if directory and is_settled(found, started_ns):
             record.verified, has_news = found, True
     if has_news:
-        with suppress(OSError):  # A full disk costs only time.
+        with suppress_failed_call():  # A full disk costs only time.
             _save_records(path.parent, records)
     return True
 
@@ -128,7 +128,7 @@ def repair_checkout(
                     old = {name: stamp for name, stamp in old.items() if stamp.ctime_ns}
                 _merge_entries(source, path.parent / os.fsdecode(directory), entries, old)
     finally:
-        with suppress(OSError):
+        with suppress_failed_call():
             OsDisk().remove(staged)
     path.with_name(".mtime").write_bytes(_encode_mtimes(tree))
     records = {

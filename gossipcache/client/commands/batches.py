@@ -36,6 +36,8 @@ from gossipcache.requests import (
     ImportRequest,
     TaskQuery,
 )
+from gossipcache.system.os_errors import suppress_failed_call
+from gossipcache.system.paths import seems_file
 from gossipcache.system.thread_call import ThreadCall
 lazy from gossipcache.client.commands.export.command import export
 lazy from gossipcache.client.commands.export.destination import is_regular_destination
@@ -206,7 +208,7 @@ def _fetch_small_files(
     """Yield the content that a batch provides. An output that is up to date saves a download."""
     indexes, outdated = list(requests), {}
     files = [
-        FileRanges(request.task.cid, has_output=may_use_outputs and os.path.isfile(request.path))
+        FileRanges(request.task.cid, has_output=may_use_outputs and seems_file(request.path))
         for request in requests.values()
     ]
     # Whatever fails is retried individually.
@@ -226,7 +228,7 @@ def _fetch_small_files(
 
 def _read_output(request: ExportRequest, result: FetchResult) -> bytes | None:
     """Return the content of the existing output, if it is what the node has withheld."""
-    with suppress(OSError), open(request.path, "rb") as file:
+    with suppress_failed_call(), open(request.path, "rb") as file:
         data = file.read(result.size + 1)
         if has_digest(data, result.withheld_digest):
             return data

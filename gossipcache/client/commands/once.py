@@ -46,6 +46,7 @@ from gossipcache.model.modes import derive_inner_mask, derive_mask, flatten_acl
 from gossipcache.model.results import ImportResult, Progress, ProgressCallback
 from gossipcache.requests import ClaimRequest, ImportRequest, StatRequest, TaskQuery
 from gossipcache.system.disk import OsDisk
+from gossipcache.system.os_errors import failed_call
 from gossipcache.system.paths import is_dir
 lazy from gossipcache.files.materialize import ContentFile, stage_file
 lazy from gossipcache.files.output_options import FileAttributes, OutputOptions
@@ -249,7 +250,7 @@ def save_private_result(output: Path, target: str, *, overwrite: bool) -> None:
                 staged.replace(target)
     except BrokenPipeError:
         raise
-    except OSError as error:
+    except failed_call() as error:
         raise from_os_error(error) from error
 
 

@@ -39,6 +39,7 @@ from gossipcache.requests import (
     StatRequest,
     TaskQuery,
 )
+from gossipcache.system.os_errors import failed_call
 from gossipcache.system.paths import make_os_error
 
 _COMPONENT_PATTERN = re.compile("/*[^/]+")
@@ -282,7 +283,7 @@ class StrictFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has 
         path = self._strip_protocol(path)
         try:
             listing = self.ls(path, detail=True, **options)
-        except OSError as error:
+        except failed_call() as error:
             if callable(on_error):
                 on_error(error)
             elif on_error == "raise" or not isinstance(error, FileNotFoundError):

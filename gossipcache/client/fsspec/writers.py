@@ -30,6 +30,7 @@ from gossipcache.errors import (
 )
 from gossipcache.model.results import ImportResult
 from gossipcache.requests import TaskQuery
+from gossipcache.system.os_errors import failed_call
 
 
 class CompressedWriter(io.BufferedIOBase):
@@ -141,7 +142,7 @@ class FileWriter(EntryWriter):
         if is_whole and self._pid == os.getpid():
             try:
                 self.commit()
-            except (GossipcacheError, OSError) as error:
+            except (GossipcacheError, failed_call()) as error:
                 print(f"gossipcache: cannot close {self.name!r}: {error}", file=sys.stderr)
         elif not self._has_failed:
             report_loss(self.name, self._pid)

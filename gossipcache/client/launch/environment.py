@@ -3,8 +3,9 @@
 import os
 import sys
 from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
+
+from gossipcache.system.os_errors import suppress_failed_call
 
 _INHERITED_VARIABLES = frozenset((
     "HOME", "LANG", "LANGUAGE", "LD_LIBRARY_PATH", "LOGNAME", "PATH", "PYTHONDONTWRITEBYTECODE",
@@ -43,7 +44,7 @@ def build_python_path(environment: Mapping[str, str]) -> str:
     program_directories = [path for path in (Path(), Path(sys.argv[0]).parent) if path.exists()]
     paths = environment.get("PYTHONPATH", "").split(os.pathsep)
     for entry in sys.path:
-        with suppress(OSError):  # The entry or the working directory does not exist.
+        with suppress_failed_call():  # The entry or the working directory does not exist.
             path = Path(entry).resolve(strict=True)
             is_program_directory = any(map(path.samefile, program_directories))
             if path == package_root or not is_program_directory:

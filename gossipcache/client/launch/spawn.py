@@ -10,7 +10,6 @@ import select
 import socket
 import subprocess
 from collections.abc import Mapping
-from contextlib import suppress
 
 from gossipcache.client.transport.deadline import Deadline
 from gossipcache.errors import GossipcacheError, TimedOut, explain_process_limits
@@ -19,6 +18,7 @@ from gossipcache.home.host import find_python
 from gossipcache.home.node_lock import RunMode
 from gossipcache.home.private_files import open_log
 from gossipcache.system.fork_safety import close_in_forked_children, fork_lock
+from gossipcache.system.os_errors import suppress_failed_call
 
 MAX_STARTUP_REPORT_BYTES = 64 * 1024
 
@@ -56,7 +56,7 @@ def spawn_node(
     if report:
         return report
     new_log = b""
-    with suppress(OSError):
+    with suppress_failed_call():
         new_log = home.log_path.read_bytes()[log_size:].strip()
     reason = new_log.rpartition(b"\n")[2].decode(errors="replace") or "it exited without a message"
     raise GossipcacheError(f"cannot start the node: {reason}", f"see {home.log_path}")

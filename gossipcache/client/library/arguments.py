@@ -13,6 +13,7 @@ from gossipcache.client.commands.import_.sources import check_unique_names, choo
 from gossipcache.errors import UsageError, WrongType
 from gossipcache.home.directory import absolute_path
 from gossipcache.requests import ExportRequest, ImportRequest, TaskQuery
+from gossipcache.system.os_errors import suppress_failed_call
 
 AnyPath = str | os.PathLike[str]
 AnyContent = Buffer | IO[bytes] | Iterable[Buffer]
@@ -150,7 +151,7 @@ def _raise_if_unreadable(file: Any, cause: ValueError) -> None:
 def _check_not_at_eof(file: Any) -> None:
     """Reject a file that produced no data only because it was already positioned at EOF."""
     # We do not seek to find the size, because a compressed stream would be read twice.
-    with suppress(AttributeError, OSError):
+    with suppress_failed_call(AttributeError):
         offset = file.tell() if file.seekable() else 0
         if offset:
             raise UsageError(

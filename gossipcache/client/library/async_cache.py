@@ -31,7 +31,6 @@ from contextlib import (
     AsyncExitStack,
     asynccontextmanager,
     contextmanager,
-    suppress,
 )
 from contextvars import ContextVar
 from functools import partial, wraps
@@ -72,6 +71,7 @@ from gossipcache.model.results import (
     ProgressCallback,
 )
 from gossipcache.requests import TaskQuery, Version
+from gossipcache.system.os_errors import suppress_failed_call
 
 MAX_CONCURRENT_CALLS = 1000
 """Each call takes a thread and a connection. A node accepts slightly more connections."""
@@ -226,7 +226,7 @@ class _SlotQueue:
         """Return whether few slots are in use, and the program's own files leave room for more."""
         if self.reserved_descriptors >= self._prompt_descriptors:
             return False
-        with suppress(OSError):  # Even the listing needs a descriptor.
+        with suppress_failed_call():  # Even the listing needs a descriptor.
             open_count = len(os.listdir("/proc/self/fd"))
             return open_count + self.reserved_descriptors < self._limit * 2 / 3
         return False

@@ -108,6 +108,8 @@ from gossipcache.requests import (
     Version,
 )
 from gossipcache.system.filesystem import ROOT_UID
+from gossipcache.system.os_errors import suppress_failed_call
+from gossipcache.system.paths import probe_type
 lazy from gossipcache.client.commands.folders.entry_exports import is_small
 lazy from gossipcache.client.commands.folders.export import export_folder
 lazy from gossipcache.client.library.snapshot import Snapshot
@@ -520,12 +522,12 @@ class Cache:
                 repair_checkout(path, partial(write, link=False), keeps_links=False)
 
         if self._checkout_root != self._home.checkouts_path and not self._home.is_visited_by_root():
-            with suppress(OSError):  # The link already exists, or this user has no node.
+            with suppress_failed_call():  # The link already exists, or this user has no node.
                 self._home.checkouts_link_path.symlink_to(self._checkout_root)
         checkouts, look_up = self._open_checkouts(), partial(look_up_tasks, client)
         slots = self._file_slots
         hold_slot = slots.hold_for_output if is_stored else slots.hold_for_download
-        exists = os.path.exists(checkouts.locate(key, size_bytes))
+        exists = probe_type(checkouts.locate(key, size_bytes)) is not None
         if not exists:
             checkouts.make_room(key.cid, size_bytes, sources, look_up)
         if slots is UNLIMITED_SLOTS or exists:

@@ -18,7 +18,6 @@ from msgspec.structs import replace
 from gossipcache.client.commands.import_.source_modes import add_mask
 from gossipcache.client.library.arguments import require_byte_view
 from gossipcache.client.transport.api import ControlClient
-from gossipcache.client.transport.caller_errors import raise_if_callers
 from gossipcache.client.transport.deadline import Deadline
 from gossipcache.client.transport.responses import ContentStream
 from gossipcache.errors import Conflict, GossipcacheError, Interrupted, TimedOut
@@ -27,6 +26,7 @@ from gossipcache.model.modes import derive_mask
 from gossipcache.model.results import ContentResult, ImportResult
 from gossipcache.model.timeouts import LOCATION_LIFETIME_S
 from gossipcache.requests import ContentRequest, ImportRequest, LocationRequest
+from gossipcache.system.os_errors import failed_call, suppress_failed_call
 lazy from gossipcache.client.library.stored_file import StoredFile
 
 READ_BUFFER_BYTES = 128 * 1024
@@ -207,9 +207,7 @@ class EntryFile(io.RawIOBase):
                 window = self._stored.read_leaf(self._offset)
             else:
                 window = self._stored.read_blocks(self._offset, count)
-        except (GossipcacheError, OSError) as error:
-            if isinstance(error, OSError):
-                raise_if_callers(error)
+        except GossipcacheError, failed_call():
             self._stored = None
             return False
         self._close_stream()
@@ -578,7 +576,7 @@ def report_loss(name: str | None, pid: int) -> None:
     if pid != os.getpid():  # A forked child leaves the file to its parent.
         return
     # Any handler would keep a log record off stderr, and there is no caller to raise to.
-    with suppress(AttributeError, OSError, ValueError):  # It is None, broken or closed.
+    with suppress_failed_call(AttributeError, ValueError):  # It is None, broken or closed.
         sys.stderr.write(f"gossipcache: cannot import {name!r}: the file was left unfinished\n")
 
 

@@ -21,7 +21,6 @@ from gossipcache.client.library.batch_reads import read_files
 from gossipcache.client.library.file import READ_BUFFER_BYTES, EntryFile
 from gossipcache.client.library.stored_file import read_extents
 from gossipcache.client.transport.api import ControlClient
-from gossipcache.client.transport.caller_errors import raise_if_callers
 from gossipcache.client.transport.deadline import Deadline
 from gossipcache.errors import (
     ConnectionLost,
@@ -41,6 +40,7 @@ from gossipcache.requests import (
     TaskQuery,
 )
 from gossipcache.system.filesystem import decode_path, encode_path
+from gossipcache.system.os_errors import failed_call
 lazy from gossipcache.client.commands.export.restarts import RESTART_TIMEOUT_S
 
 RESTART_POLL_INTERVAL_S = 0.1
@@ -185,8 +185,7 @@ class Snapshot(Mapping[str, bytes]):
             return None
         try:
             data = read_extents(self._table.starts, self._locate, offset, offset + entry.size)
-        except OSError as error:
-            raise_if_callers(error)
+        except failed_call():
             return None
         return data if blake3(data).digest() == entry.digest else None
 

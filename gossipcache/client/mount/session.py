@@ -8,7 +8,7 @@ import signal
 import stat
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from itertools import takewhile
 from pathlib import Path
 from typing import Any
@@ -19,6 +19,7 @@ from gossipcache.client.mount.operations import SnapshotOperations
 from gossipcache.errors import Conflict, NotPermitted, UsageError
 from gossipcache.home.directory import find_existing_ancestor
 from gossipcache.system.mounts import find_mount
+from gossipcache.system.os_errors import failed_call, suppress_failed_call
 
 DEVICE = Path("/dev/fuse")
 SUBTYPE = "gossipcache"
@@ -39,7 +40,7 @@ def load_fuse() -> Any:
             "cannot mount: mfusepy is not installed",
             "install gossipcache with its extra, as in: pip install '.[mount]'",
         ) from error
-    except OSError as error:
+    except failed_call() as error:
         raise UsageError("cannot mount: libfuse is not installed", _INSTALL_HINT) from error
 
 
@@ -75,7 +76,7 @@ def prepare_mount_point(path: Path) -> Iterator[None]:
         yield
     finally:
         for directory in takewhile(lambda parent: parent != existing, (path, *path.parents)):
-            with suppress(OSError):  # It was never created, or is in use by now.
+            with suppress_failed_call():  # It was never created, or is in use by now.
                 directory.rmdir()
 
 
@@ -107,7 +108,7 @@ def _is_abandoned(path: Path) -> bool:
     """Return whether the process that served the mount at `path` has died."""
     try:
         os.statvfs(path)  # The kernel could answer a stat(2) from its cache.
-    except OSError as error:
+    except failed_call() as error:
         return error.errno == errno.ENOTCONN
     return False
 
@@ -115,7 +116,7 @@ def _is_abandoned(path: Path) -> bool:
 def _unmount_abandoned(path: Path) -> None:
     try:
         subprocess.run(["fusermount3", "-u", "-z", "--", path], check=True)
-    except (OSError, subprocess.CalledProcessError) as error:
+    except (failed_call(), subprocess.CalledProcessError) as error:
         raise Conflict(
             f"cannot mount on {path}: an earlier mount has crashed there",
             "unmount it with 'umount -l'",

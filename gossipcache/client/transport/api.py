@@ -16,7 +16,6 @@ from urllib.parse import quote, urlencode
 
 import msgspec
 
-from gossipcache.client.transport.caller_errors import raise_if_callers
 from gossipcache.client.transport.deadline import Deadline, ResponseDeadline
 from gossipcache.client.transport.http import (
     ConnectionPool,
@@ -79,6 +78,7 @@ from gossipcache.requests import (
     TaskQuery,
     WatchRequest,
 )
+from gossipcache.system.os_errors import failed_call
 lazy from gossipcache.client.transport.http import Part
 
 Fields = Mapping[str, object]
@@ -161,8 +161,7 @@ class ControlClient:
             return True
         try:
             connection = HttpConnection(self.home, min(self.deadline.remaining_s, RESPONSE_GRACE_S))
-        except OSError as error:
-            raise_if_callers(error)
+        except failed_call():
             return False
         self.uses_system_node = connection.uses_system_node
         self._pool.release(connection)
@@ -548,8 +547,7 @@ class ControlClient:
                 f"cannot reach the node in {self.home.path}: {error.strerror}",
                 "use `home` to choose a directory that you own",
             ) from error
-        except OSError as error:
-            raise_if_callers(error)
+        except failed_call() as error:
             self.deadline.check(_SEND_ACTION)
             raise NodeUnreachable(
                 f"cannot connect to the node in {self.home.path}: {error.strerror or error}"

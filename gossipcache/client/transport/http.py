@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import NamedTuple
 from weakref import finalize
 
-from gossipcache.client.transport.caller_errors import raise_if_callers
 from gossipcache.client.transport.deadline import Deadline, ResponseDeadline
 from gossipcache.client.transport.warnings import warning_handler
 from gossipcache.errors import (
@@ -42,6 +41,7 @@ from gossipcache.system.fd_passing import (
     unpack_fds,
 )
 from gossipcache.system.fork_safety import close_in_forked_children, fork_lock
+from gossipcache.system.os_errors import failed_call, suppress_failed_call
 
 type Part = Buffer | PipeChunk
 
@@ -152,7 +152,7 @@ class HttpConnection:
             self._home.check_available()  # The system-wide node is no substitute for it.
             if not self._home.is_default or is_locked(self._home):
                 raise
-            with suppress(OSError):  # It is not running, or this user may not use it.
+            with suppress_failed_call():  # It is not running, or this user may not use it.
                 self._connect(SYSTEM_SOCKET, timeout_s)
                 self.uses_system_node = True
                 return
@@ -202,7 +202,7 @@ class HttpConnection:
             self._socket.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
         except BlockingIOError:
             return True
-        except OSError:
+        except failed_call():
             pass
         return False
 
@@ -277,8 +277,7 @@ class HttpConnection:
                 else:
                     self._stream.send_all(part, fds)
                 fds = ()
-        except OSError as error:
-            raise_if_callers(error)
+        except failed_call():
             return False
         return True
 
@@ -313,7 +312,7 @@ class HttpConnection:
 
     def shut_down(self) -> None:
         """Shut down the socket, which wakes up the threads that are blocked on it."""
-        with suppress(OSError):  # It is already closed, for example in a forked child.
+        with suppress_failed_call():  # It is already closed, for example in a forked child.
             self._socket.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
@@ -331,7 +330,7 @@ def _create_socket() -> socket.socket:
             sock = socket.socket(socket.AF_UNIX)
             close_in_forked_children(sock)
             return sock
-    except OSError as error:  # Unlike a failure to connect, this says nothing about the node.
+    except failed_call() as error:  # Unlike a failure to connect, this says nothing about the node.
         raise Busy(
             f"cannot connect to the node: {error.strerror}",
             "make fewer calls at once, or raise the limit with 'ulimit -n'",
@@ -390,7 +389,7 @@ class _SocketStream(io.RawIOBase):
             except BlockingIOError:
                 self._wait_for(select.POLLOUT)
                 continue
-            except OSError as error:
+            except failed_call() as error:
                 if not is_refusal(error):
                     raise
                 data = os.read(part.pipe, remaining)
@@ -451,9 +450,7 @@ def _is_node_hung(home: Home) -> bool:
             connection.send_request(method, target, None, {}, deadline)
     except TimedOut:
         return not deadline.was_queued
-    except OSError as error:
-        raise_if_callers(error)
-    except MalformedResponse, StaleConnection, GossipcacheError:
+    except failed_call(), MalformedResponse, StaleConnection, GossipcacheError:
         pass  # If the node has gone, the request that waits for it fails by itself.
     return False
 

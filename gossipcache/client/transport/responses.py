@@ -6,7 +6,6 @@ from contextlib import closing, contextmanager, suppress
 
 import msgspec
 
-from gossipcache.client.transport.caller_errors import raise_if_callers
 from gossipcache.client.transport.http import (
     HttpConnection,
     HttpResponse,
@@ -29,6 +28,7 @@ from gossipcache.requests import (
     ContentRequest,
     Request,
 )
+from gossipcache.system.os_errors import failed_call
 lazy from gossipcache.client.transport.http import Part
 
 COPY_BUFFER_BYTES = 1024 * 1024
@@ -39,13 +39,11 @@ def map_connection_errors() -> Iterator[None]:
     """Translate socket and HTTP errors into `ConnectionLost`."""
     try:
         yield
-    except (OSError, MalformedResponse) as error:
+    except (failed_call(), MalformedResponse) as error:
         raise _convert_connection_error(error) from error
 
 
 def _convert_connection_error(error: OSError | MalformedResponse) -> ConnectionLost:
-    if isinstance(error, OSError):
-        raise_if_callers(error)
     return ConnectionLost("lost the connection to the node", "run 'gossipcache node logs'")
 
 
@@ -115,7 +113,7 @@ class ApiResponse:
     def read(self, count: int | None = None) -> bytes:
         try:  # A batch calls this for each file, so `map_connection_errors` would be too slow.
             return self._response.read(count)
-        except (OSError, MalformedResponse) as error:
+        except (failed_call(), MalformedResponse) as error:
             raise _convert_connection_error(error) from error
 
     def iter_bytes(self, count: int) -> Iterator[bytes]:
@@ -130,7 +128,7 @@ class ApiResponse:
     def read_line(self) -> _Line:
         try:
             text = self._response.read_line()
-        except (OSError, MalformedResponse) as error:
+        except (failed_call(), MalformedResponse) as error:
             raise _convert_connection_error(error) from error
         if not text.endswith(b"\n"):
             raise ConnectionLost(

@@ -21,6 +21,7 @@ from gossipcache.files.reserved_names import LOCK_SUFFIX, derive_reserved_name
 from gossipcache.home.file_lock import NO_FLOCK_ERRNOS
 from gossipcache.ssh.messages.common import MAX_TEXT_CHARS
 from gossipcache.system.disk import OsDisk, OsFile
+from gossipcache.system.os_errors import failed_call, suppress_failed_call
 
 
 class LockHolder(msgspec.Struct, frozen=True):
@@ -92,7 +93,7 @@ class OutputLock:
             _flock(file.fileno())
         except BlockingIOError:
             return False
-        except OSError as error:
+        except failed_call() as error:
             if error.errno not in NO_FLOCK_ERRNOS:
                 raise
             self.has_flock = False
@@ -109,7 +110,7 @@ class OutputLock:
                 holder = msgspec.json.decode(file.read_at(0, MAX_TEXT_CHARS), type=LockHolder)
         except FileNotFoundError:
             return None
-        except OSError, ValueError, msgspec.DecodeError:
+        except failed_call(), ValueError, msgspec.DecodeError:
             return LockHolder()
         if found.mode & (S_IWGRP | S_IWOTH) or not self._directory.is_own_uid(found.owner):
             return LockHolder(holder.sender)
@@ -117,7 +118,7 @@ class OutputLock:
 
     def close(self) -> None:
         if self._file is not None:
-            with closing(self._file), suppress(OSError):
+            with closing(self._file), suppress_failed_call():
                 self._directory.remove(self._name)
         self._directory.close()
 
@@ -125,7 +126,7 @@ class OutputLock:
 def _flock(descriptor: int) -> None:
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except OSError as error:
+    except failed_call() as error:
         if error.errno != errno.EBADF:
             raise
         # NFS grants only a shared lock on a read-only file. That still shows the holder to be dead.

@@ -23,6 +23,7 @@ from gossipcache.files.scratch import remove_abandoned_scratch
 from gossipcache.home.default_home import find_checkout_root, resolve_home
 from gossipcache.system.disk import OsDirHandle, OsDisk
 from gossipcache.system.filesystem import FileStat
+from gossipcache.system.os_errors import failed_call, suppress_failed_call
 
 _SOURCE, _STREAM, _STORE, _CONTENT = "source", "stream", "store", "content"
 
@@ -77,7 +78,7 @@ class PartialDirectory:
             raise make_foreign_owner_error(self.path)
         root.set_mode(".", 0o700)
         # A killed run has staged links to its finished files, which would make them unusable.
-        with suppress(GossipcacheError, OSError):
+        with suppress_failed_call(GossipcacheError):
             remove_abandoned_scratch(find_checkout_root(resolve_home(None)))
         self._root = root
         has_same_source = self._read_source(root) == self._source
@@ -92,7 +93,7 @@ class PartialDirectory:
             self._write_source(root)
 
     def _read_source(self, root: OsDirHandle) -> bytes | None:
-        with suppress(OSError), closing(root.open(_SOURCE, "read")) as file:
+        with suppress_failed_call(), closing(root.open(_SOURCE, "read")) as file:
             return file.read_at(0, len(self._source) + 1)
         return None
 
@@ -142,7 +143,7 @@ class PartialDirectory:
         self._remove_stream()
         try:
             yield Path(home)
-        except (GossipcacheError, OSError) as cause:
+        except (GossipcacheError, failed_call()) as cause:
             error = normalize_error(cause)
             message = error.message.replace(home, str(self.path))
             raise from_code(
@@ -195,7 +196,7 @@ class PartialDirectory:
     def close(self) -> None:
         """Release the directory, and remove it unless a later run can resume from it."""
         if self._root is not None:
-            with closing(self._root), suppress(GossipcacheError, OSError):
+            with closing(self._root), suppress_failed_call(GossipcacheError):
                 if self._is_retired or not self.measure_download():
                     self.discard()
                     self._parent.remove(self.path.name)

@@ -6,7 +6,7 @@ A rerun verifies whatever it takes from there, so none of it needs a sync.
 
 import math
 import time
-from contextlib import closing, suppress
+from contextlib import closing
 
 from blake3 import blake3
 
@@ -29,6 +29,7 @@ from gossipcache.ssh.messages.send import (
 from gossipcache.system.compression import expand_block
 from gossipcache.system.disk import OsFile
 from gossipcache.system.filesystem import Buffer, BytesFile, DiskFile
+from gossipcache.system.os_errors import suppress_failed_call
 
 REPORT_INTERVAL_S = 0.05
 _BATCH_PREFIX = "batch-"
@@ -108,7 +109,7 @@ class StreamReceiver:
         self._check_pending(probe.position)
         origins: tuple[Origin, ...] = "partial", "old"
         for origin in origins:
-            with suppress(OSError):
+            with suppress_failed_call():
                 data = self._read_own_block(origin, probe.position, probe.offset)
                 if blake3(data).digest() == probe.digest:
                     return origin
@@ -205,7 +206,7 @@ class StreamReceiver:
     def _load_batch(self, digest: bytes) -> bytes | None:
         """Return a saved batch, unless a crash has left it incomplete."""
         name = self._locate_batch(digest)
-        with suppress(OSError), closing(self._directory.open(name, "read")) as file:
+        with suppress_failed_call(), closing(self._directory.open(name, "read")) as file:
             checksum = file.read_at(0, _CHECKSUM_BYTES)
             data = file.read_at(_CHECKSUM_BYTES, MAX_CHUNK_BYTES)
             if blake3(data).digest() == checksum:

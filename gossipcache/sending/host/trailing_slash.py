@@ -2,7 +2,6 @@
 
 import os
 import shlex
-from contextlib import suppress
 from pathlib import Path
 
 from gossipcache.home.user_home import contains_user_home
@@ -11,6 +10,7 @@ from gossipcache.sending.host.output import Output
 from gossipcache.ssh.channel import SenderChannel
 from gossipcache.ssh.destinations import Destination, format_destination
 from gossipcache.ssh.messages.send import Compare
+from gossipcache.system.os_errors import suppress_failed_call
 
 
 def warn_about_trailing_slash(channel: SenderChannel, request: Compare, output: Output) -> None:
@@ -32,7 +32,7 @@ def warn_about_trailing_slash(channel: SenderChannel, request: Compare, output: 
 
 
 def _has_namesake(directory: bytes, listing: Listing) -> bool:
-    with suppress(OSError):
+    with suppress_failed_call():
         present = set(os.listdir(directory))
         for entry in listing.files():
             _, _, inner_path = entry.path.partition(b"/")

@@ -9,12 +9,12 @@ They may not outlast a login, let alone a transfer. There are three degrees, by 
 
 import heapq
 import time
-from contextlib import suppress
 
 from gossipcache.files.known_files import KnownFiles
 from gossipcache.sending.file_version import FileVersion, is_same_version
 from gossipcache.sending.sender.open_files import OpenFiles
 from gossipcache.sending.sender.source_tree import SourceTree
+from gossipcache.system.os_errors import suppress_failed_call
 
 MAX_RECENT_FILES = 256
 MAX_COPIED_BYTES = 16 * 2**20
@@ -45,7 +45,7 @@ def capture_files(tree: SourceTree, recent: dict[bytes, FileVersion], known: Kno
     """Bring the `recent` files up to date, also in `tree`, and hash or copy them."""
     total_bytes = 0
     for path, version in sorted(recent.items(), key=lambda item: item[1].stamp.size):
-        with suppress(OSError):  # A later read finds out why.
+        with suppress_failed_call():  # A later read finds out why.
             found = version.stat()
             has_changed = not is_same_version(found, version.stamp)
             if has_changed and tree.has_replaced_parent(path):

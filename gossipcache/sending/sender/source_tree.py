@@ -4,7 +4,6 @@ import errno
 import os
 import time
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path, PurePath
 
 from msgspec.structs import replace
@@ -27,6 +26,7 @@ from gossipcache.sending.wildcards import expand_wildcard
 from gossipcache.ssh.messages.send import Inventory, Scan
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.filesystem import FileStat, get_parent_path
+from gossipcache.system.os_errors import suppress_failed_call
 
 
 class SourceTree:
@@ -185,7 +185,7 @@ class SourceTree:
         if not parent:
             return False
         location, file_id = self.scanned.directories[parent]
-        with suppress(OSError):
+        with suppress_failed_call():
             found = self._disk.stat(location)
             return found is not None and found.file_id != file_id
         return False
@@ -240,7 +240,7 @@ def _check_named_path(path: str, stat: FileStat | None) -> None:
 
 
 def _is_empty(directory: str) -> bool:
-    with suppress(OSError):
+    with suppress_failed_call():
         return set(os.listdir(directory)) <= {"lost+found"}
     return False
 

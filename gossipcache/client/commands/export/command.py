@@ -29,7 +29,6 @@ from gossipcache.client.commands.export.plan import (
 )
 from gossipcache.client.commands.export.restarts import retry_after_restart
 from gossipcache.client.transport.api import ControlClient
-from gossipcache.client.transport.caller_errors import convert_os_error, mark_errors
 from gossipcache.errors import (
     Conflict,
     NoSpace,
@@ -41,7 +40,8 @@ from gossipcache.home.directory import absolute_path
 from gossipcache.home.host import get_umask
 from gossipcache.model.results import ExportResult, ProgressCallback, ResolveResult
 from gossipcache.requests import ExportRequest, TaskQuery
-from gossipcache.system.paths import find_status, is_dir, is_present
+from gossipcache.system.os_errors import failed_call, mark_errors, suppress_failed_call
+from gossipcache.system.paths import find_status, is_dir, is_present, probe_type
 lazy from gossipcache.client.commands.export.output_cache import OutputStatCache
 lazy from gossipcache.client.commands.export.output_identity import OutputIdentity, OutputReplaced
 lazy from gossipcache.client.commands.export.streams import export_in_place, export_to_stream
@@ -85,8 +85,8 @@ def export(
             result = _export_in_turn(client, replace(request, path=path), on_progress)
     except BrokenPipeError:
         raise
-    except OSError as error:
-        raise convert_os_error(error) from error
+    except failed_call() as error:
+        raise from_os_error(error) from error
     return replace(result, seconds=time.monotonic() - started)
 
 
@@ -110,7 +110,7 @@ def resolve_output(request: ExportRequest, target: str) -> ExportRequest:
             _check_not_redirected(target)
         # Compare before normalizing, because `./-` is an ordinary file.
         path = "-" if target == "-" else _make_output_path(target, delete=request.delete)
-    except OSError as error:
+    except failed_call() as error:
         raise from_os_error(error) from error
     return replace(request, path=PurePath(path), umask=get_umask())
 
@@ -162,7 +162,7 @@ def _check_no_foreign_links(path: PurePath) -> None:
 
     The check is repeated whenever the directory is opened for writing or deleting.
     """
-    with suppress(OSError):  # The destination may be missing, or a file.
+    with suppress_failed_call():  # The destination may be missing, or a file.
         OsDisk().open_dir(path, refuse_foreign_links=True).close()
 
 
@@ -212,7 +212,8 @@ def _attempt_export(call: ExportCall) -> ExportResult:
                 result = _attempt_export(replace(call, request=elsewhere))
                 return replace(result, path=str(path))
         call.resolve()  # A mistyped name must not leave a directory behind.
-        os.makedirs(path.parent, exist_ok=True)
+        if probe_type(path.parent) != stat.S_IFDIR:
+            os.makedirs(path.parent, exist_ok=True)
     if request.overwrite and not request.dry_run and is_mounted_file(str(path)):
         return export_in_place(call)
     facts = _gather_facts(call)

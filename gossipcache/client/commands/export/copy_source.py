@@ -5,7 +5,7 @@ It takes one request, and the node may give us the files that it has downloaded.
 
 import dataclasses
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from importlib import import_module
 from pathlib import Path, PurePath
@@ -28,6 +28,7 @@ from gossipcache.errors import NoSpace
 from gossipcache.model.results import ExportResult, ResolveResult
 from gossipcache.requests import ExportRequest
 from gossipcache.system.disk import OsDisk
+from gossipcache.system.os_errors import suppress_failed_call
 from gossipcache.system.paths import is_dir
 from gossipcache.system.thread_call import ThreadCall
 lazy from gossipcache.files.materialize import ContentFile, OutputWriter
@@ -107,6 +108,6 @@ def _measure_existing_bytes(path: PurePath) -> int:
     """Return the total size of the file at `path`, or of those below it."""
     total_bytes = 0
     for file in (Path(path), *Path(path).rglob("*")):
-        with suppress(OSError):
+        with suppress_failed_call():
             total_bytes += file.lstat().st_size
     return total_bytes

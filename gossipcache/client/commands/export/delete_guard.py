@@ -35,6 +35,7 @@ from gossipcache.model.units import format_truncated_list
 from gossipcache.requests import ExportRequest
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.filesystem import decode_path
+from gossipcache.system.os_errors import failed_call, suppress_failed_call
 from gossipcache.system.paths import is_dir, is_present, resolve_symlinks
 lazy from gossipcache.files.leftovers import Leftovers
 lazy from gossipcache.files.output_options import OutputOptions
@@ -165,7 +166,7 @@ class DeleteGuard:
                     pending |= {os.path.join(path, name) for name in _list_subdirectories(location)}
                 elif os.listdir(location):
                     yield path
-            except OSError:  # We cannot delete what we cannot list, but a later export may.
+            except failed_call():  # We cannot delete what we cannot list, but a later export may.
                 yield path
 
     def needs_record(self, foreign_paths: Iterable[bytes], *, may_have_record: bool) -> bool:
@@ -208,7 +209,7 @@ def sample_files(root: bytes, paths: Iterable[bytes]) -> dict[bytes, tuple[int, 
     """
     sample = {}
     for path in paths:
-        with suppress(OSError):
+        with suppress_failed_call():
             stat = os.lstat(os.path.join(root, path))
             sample[path] = (stat.st_ino, stat.st_mtime_ns)
         if len(sample) == _MAX_SAMPLED_FILES:
@@ -220,7 +221,7 @@ def _list_output(request: ExportRequest) -> set[bytes]:
     """Return the top-level names of the output, which may be missing or a file."""
     try:
         names = os.listdir(request.path)
-    except OSError as error:
+    except failed_call() as error:
         if error.errno in ABSENT_ERRNOS:
             return set()
         if isinstance(error, PermissionError) and not request.delete:
@@ -232,7 +233,7 @@ def _list_output(request: ExportRequest) -> set[bytes]:
 def _read_owners(root: bytes, names: Iterable[bytes]) -> dict[bytes, int]:
     owners = {}
     for name in names:
-        with suppress(OSError):  # An entry without a known owner counts as foreign.
+        with suppress_failed_call():  # An entry without a known owner counts as foreign.
             owners[name] = os.lstat(os.path.join(root, name)).st_uid
     return owners
 

@@ -6,7 +6,8 @@ from contextlib import suppress
 
 from gossipcache.errors import Conflict, NotPermitted, UsageError
 from gossipcache.system.disk import has_access
-from gossipcache.system.paths import is_dir, is_present
+from gossipcache.system.os_errors import failed_call
+from gossipcache.system.paths import find_real_path, is_dir, is_present, seems_file, seems_symlink
 
 _MAX_SYMLINK_DEPTH = 40
 
@@ -15,18 +16,18 @@ def is_stdout(target: str) -> bool:
     """Return whether writing to `target` writes to this process's stdout."""
     try:
         return target == "-" or os.path.samestat(os.stat(target), os.fstat(1))
-    except OSError:
+    except failed_call():
         return False
 
 
 def is_regular_destination(path: str) -> bool:
     """Return whether `path` is missing, a file or a directory, rather than a stream."""
-    may_be_descriptor = path.startswith(("/dev/", "/proc/")) or os.path.islink(path)
+    may_be_descriptor = path.startswith(("/dev/", "/proc/")) or seems_symlink(path)
     if may_be_descriptor and resolve_fd_path(path) is not None:
         return False
     try:
         mode = os.stat(path).st_mode
-    except OSError:
+    except failed_call():
         return True
     return stat.S_ISREG(mode) or stat.S_ISDIR(mode)
 
@@ -40,7 +41,7 @@ def is_mounted_file(path: str) -> bool:
     """Return whether `path` is a file in a read-only directory, as if mounted into a container."""
     if os.access(os.path.dirname(path), os.W_OK, effective_ids=True):
         return False
-    return os.path.isfile(path) and not os.path.islink(path)
+    return seems_file(path) and not seems_symlink(path)
 
 
 def resolve_fd_path(path: str) -> int | None:
@@ -48,11 +49,11 @@ def resolve_fd_path(path: str) -> int | None:
     fd_directory = f"/proc/{os.getpid()}/fd"
     for _ in range(_MAX_SYMLINK_DEPTH):
         directory, name = os.path.split(path)
-        directory = os.path.realpath(directory)
+        directory = find_real_path(directory)
         if directory == fd_directory and name.isdigit():
             return int(name)
         path = os.path.join(directory, name)
-        if not os.path.islink(path):
+        if not seems_symlink(path):
             return None
         path = os.path.join(directory, os.readlink(path))
     return None

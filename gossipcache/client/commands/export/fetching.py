@@ -8,7 +8,7 @@ import errno
 import os
 import stat
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import PurePath
 lazy import tempfile
 
@@ -21,6 +21,7 @@ from gossipcache.requests import (
     ExportRequest,
     FetchRequest,
 )
+from gossipcache.system.os_errors import suppress_failed_call
 from gossipcache.system.paths import is_dir, make_os_error
 lazy from gossipcache.files.atomic_write import StagedOutput, is_directory
 lazy from gossipcache.files.output_options import OutputOptions
@@ -112,7 +113,7 @@ def describe_disk(fetch: FetchRequest, path: str) -> FetchRequest:
 def find_plain_device(path: str) -> int | None:
     """Return the device of a destination, unless new files inherit a group, an ACL or a label."""
     directory = path if is_dir(path) else os.path.dirname(path)
-    with suppress(OSError):
+    with suppress_failed_call():
         status = os.stat(directory)
         if not (status.st_mode & stat.S_ISGID or os.listxattr(directory)):
             return status.st_dev

@@ -82,6 +82,7 @@ from gossipcache.requests import (
 from gossipcache.system.chunks import CHUNK_BYTES, write_sparse
 from gossipcache.system.disk import OsDisk, OsFile
 from gossipcache.system.filesystem import BytesFile, DiskFile
+from gossipcache.system.os_errors import failed_call
 from gossipcache.system.paths import find_status, is_dir
 
 MAX_COMPARISON_AGE_S = 2.0
@@ -408,7 +409,7 @@ def _is_outdated(output: ComparedOutput) -> bool:
     kept = (file for file in output.leaves.files if file.start not in lacking_starts)
     try:
         return any(file.path.lstat().st_ctime > output.compared_at for file in kept)
-    except OSError:
+    except failed_call():
         return True
 
 

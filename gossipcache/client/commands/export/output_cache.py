@@ -21,6 +21,7 @@ from gossipcache.model.results import FetchResult
 from gossipcache.requests import ExportRequest
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.filesystem import decode_path, list_parent_paths, list_top_names
+from gossipcache.system.os_errors import failed_call
 from gossipcache.system.paths import is_dir
 
 
@@ -40,7 +41,7 @@ class OutputStatCache:
         self._read_error: OSError | None = None
         try:
             self._saved = self._record_file.load() if is_tree else StatCache()
-        except OSError as error:
+        except failed_call() as error:
             self._read_error = error
         self._guard = DeleteGuard(request, self._saved)
         trusted = StatCache() if request.checksum else self._cache

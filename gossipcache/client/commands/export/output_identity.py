@@ -13,6 +13,7 @@ from gossipcache.files.reserved_names import is_reserved_name
 from gossipcache.files.stat_cache import is_replaced
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.filesystem import FileStat
+from gossipcache.system.os_errors import failed_call
 from gossipcache.system.paths import is_dir, suppress_absent
 
 
@@ -66,7 +67,7 @@ class OutputIdentity:
             return False
         try:
             return os.path.samefile(self._directory_fd, self._path)
-        except OSError as error:
+        except failed_call() as error:
             # FUSE and NFS cannot stat a directory that has been removed.
             if error.errno in (errno.ENOENT, errno.ESTALE):
                 return False

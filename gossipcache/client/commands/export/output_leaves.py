@@ -7,7 +7,7 @@ import os
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import dataclass
 from itertools import chain, islice
 from pathlib import Path
@@ -23,6 +23,7 @@ from gossipcache.protocol.outline import Outline
 from gossipcache.system.chunks import CHUNK_BYTES, read_chunks, write_sparse
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.filesystem import DiskFile, decode_path
+from gossipcache.system.os_errors import suppress_failed_call
 
 MAX_SEARCHED_FILES = 1_000_000
 """The output may be a directory such as a home, of which the content is only a small part."""
@@ -87,7 +88,7 @@ class OutputLeaves:
                 break
             begin = max(start, file.blob_offset)
             part = memoryview(data)[begin - start : file.blob_end - start]
-            with suppress(OSError), closing(_open_source(file.source or file.path)) as source:
+            with suppress_failed_call(), closing(_open_source(file.source or file.path)) as source:
                 source.read_into(begin - file.blob_offset, part)
         return data if blake3(data).digest() == self._get_digest(leaf) else None
 
@@ -130,7 +131,7 @@ class OutputLeaves:
     def _match(
         self, path: Path, wanted: dict[int, dict[bytes, list[SelectedFile]]]
     ) -> list[SelectedFile]:
-        with suppress(OSError, IntegrityError):  # The file may also shrink.
+        with suppress_failed_call(IntegrityError):  # The file may also shrink.
             size = path.stat().st_size
             if size in wanted:
                 with closing(_open_source(path)) as existing:
@@ -170,7 +171,7 @@ def try_copy_source(file: SelectedFile, target: DiskFile) -> bool:
         return False
     hasher, offset = blake3(), file.start
     buffer = memoryview(bytearray(min(CHUNK_BYTES, file.entry.size)))
-    with suppress(OSError), closing(_open_source(file.source)) as source:
+    with suppress_failed_call(), closing(_open_source(file.source)) as source:
         for chunk in read_chunks(source, 0, file.entry.size, buffer):
             hasher.update(chunk)
             write_sparse(target.write_at, offset, chunk)

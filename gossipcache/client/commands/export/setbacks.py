@@ -6,6 +6,7 @@ from contextlib import contextmanager
 
 from gossipcache.errors import IntegrityError
 from gossipcache.model.results import FetchResult
+from gossipcache.system.os_errors import failed_call
 
 
 class Setback(Exception):
@@ -33,7 +34,7 @@ def detect_corrupt_copy(result: FetchResult) -> Iterator[None]:
     """Raise `CorruptCopy` for an error that a fetch may avoid by verifying the content first."""
     try:
         yield
-    except (IntegrityError, OSError) as error:
+    except (IntegrityError, failed_call()) as error:
         is_damage = isinstance(error, IntegrityError) or error.errno == errno.EIO
         was_verified = result.is_verified and not result.needs_check
         if is_damage and not was_verified:

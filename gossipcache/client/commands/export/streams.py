@@ -33,6 +33,7 @@ from gossipcache.model.results import (
 from gossipcache.requests import (
     ContentRequest,
 )
+from gossipcache.system.os_errors import failed_call
 lazy from gossipcache.client.commands.export.ranges import RangeFetcher
 lazy from gossipcache.files.materialize import check_unmodified
 lazy from gossipcache.files.rename_transaction import overwrite_in_place
@@ -59,7 +60,7 @@ def open_output_stream(target: str, *, overwrite: bool) -> int | None:
         try:
             # Reopening the path would lose the file offset and overwrite earlier output.
             return os.dup(descriptor)
-        except OSError as error:
+        except failed_call() as error:
             raise UsageError(
                 f"cannot write to {target}: the descriptor is not open",
                 "choose a different output path",
@@ -90,7 +91,7 @@ def export_to_stream(call: ExportCall) -> ExportResult:
             if request.sync and stat.S_ISBLK(os.fstat(descriptor).st_mode):
                 file.flush()
                 os.fsync(descriptor)
-    except OSError as error:
+    except failed_call() as error:
         if not error.filename:
             error.filename = "stdout" if target == "-" else target
         raise

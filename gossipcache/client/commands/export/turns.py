@@ -10,19 +10,20 @@ If we cannot create the lock, we export without it. The home may be read-only, o
 import os
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from blake3 import blake3
 
 from gossipcache.client.commands.export.output_identity import OutputReplaced, make_replaced_error
 from gossipcache.client.transport.api import ControlClient
-from gossipcache.client.transport.caller_errors import raise_if_callers
 from gossipcache.errors import GossipcacheError
 from gossipcache.home.default_home import find_checkout_root
 from gossipcache.home.file_lock import FileLock
 from gossipcache.model.results import Progress, ProgressCallback
 from gossipcache.requests import ExportRequest
+from gossipcache.system.os_errors import suppress_failed_call
+from gossipcache.system.paths import find_real_path
 
 REPORT_INTERVAL_S = 0.5
 
@@ -36,7 +37,7 @@ def take_turn(
     Raises `TimedOut`, or `Interrupted` if the client is aborted. If the block raises
     `OutputReplaced`, so does each export that is waiting.
     """
-    key = blake3(os.fsencode(os.path.realpath(request.path))).hexdigest(16)
+    key = blake3(os.fsencode(find_real_path(request.path))).hexdigest(16)
     path = find_checkout_root(client.home) / "stat-cache" / f"lock-{key}"
     # An export that waits cannot tell a file that the user has put back from one that its rival has
     # written. So the rival touches this marker, which expires like the stat caches beside it.
@@ -54,27 +55,24 @@ def take_turn(
         try:
             yield
         except OutputReplaced:
-            with suppress(OSError):
+            with suppress_failed_call():
                 marker.touch()
             raise
 
 
 def _find_mtime_ns(path: Path) -> int:
-    with suppress(OSError):
+    with suppress_failed_call():
         return path.stat().st_mtime_ns
     return 0
 
 
 def _try_lock(path: Path, stack: ExitStack) -> bool:
     """Hold the lock until `stack` closes. Return False if another process has it."""
-    try:
-        with suppress(GossipcacheError), ExitStack() as attempt:
-            lock = attempt.enter_context(FileLock(path))
-            # A holder removes the file before it lets go, so we may have locked one without a name.
-            if not (lock.acquire(0) and lock.refers_to(path)):
-                return False
-            attempt.callback(lock.unlink)
-            stack.enter_context(attempt.pop_all())
-    except OSError as error:
-        raise_if_callers(error)
+    with suppress_failed_call(GossipcacheError), ExitStack() as attempt:
+        lock = attempt.enter_context(FileLock(path))
+        # A holder removes the file before it lets go, so we may have locked one without a name.
+        if not (lock.acquire(0) and lock.refers_to(path)):
+            return False
+        attempt.callback(lock.unlink)
+        stack.enter_context(attempt.pop_all())
     return True

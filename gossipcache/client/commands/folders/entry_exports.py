@@ -25,7 +25,7 @@ from gossipcache.model.write_order import (
     plan_stages,
 )
 from gossipcache.requests import MAX_BATCHED_FILE_BYTES, ExportRequest, ResolveRequest
-from gossipcache.system.paths import is_present
+from gossipcache.system.paths import is_present, seems_file
 lazy from gossipcache.client.commands.export.command import export
 lazy from gossipcache.files.source_files import read_mask
 lazy from gossipcache.system.disk import OsDisk
@@ -61,7 +61,7 @@ class EntryExporter:
     def _is_flag_outdated(self, flag: ClusterEntry, requests: EntryRequests) -> bool:
         """Return whether the output of `flag` vouches for files that are about to change."""
         request, folder = requests[flag], get_folder(flag.name)
-        if request.dry_run or not request.overwrite or not os.path.isfile(request.path):
+        if request.dry_run or not request.overwrite or not seems_file(request.path):
             return False
         comparisons = {
             entry: replace(other, overwrite=False, remove_first=False)

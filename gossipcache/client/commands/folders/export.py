@@ -33,8 +33,7 @@ from gossipcache.client.commands.folders.layout import (
 from gossipcache.client.commands.folders.progress import FolderProgress
 from gossipcache.client.commands.new_directories import make_directory
 from gossipcache.client.transport.api import ControlClient
-from gossipcache.client.transport.caller_errors import convert_os_error, mark_errors
-from gossipcache.errors import Conflict, UsageError
+from gossipcache.errors import Conflict, UsageError, from_os_error
 from gossipcache.files.reserved_names import is_reserved_name
 from gossipcache.files.scratch import register_scratch
 from gossipcache.model.folder_results import FolderExportResult
@@ -49,6 +48,7 @@ from gossipcache.model.units import format_truncated_list
 from gossipcache.model.write_order import describe_entry, list_completion_flags, plan_stages
 from gossipcache.requests import ExportRequest
 from gossipcache.system.disk import OsDisk
+from gossipcache.system.os_errors import failed_call, mark_errors
 from gossipcache.system.paths import find_status, is_dir, is_present
 lazy from gossipcache.client.commands.folders.stat import check_cached
 
@@ -78,8 +78,8 @@ def export_folder(
         with take_turn(client, request, on_progress):
             update = _FolderUpdate(client, folder, layout, request, progress, is_staged=is_staged)
             result = progress.run(client, update.run, on_progress)
-    except OSError as error:
-        raise convert_os_error(error) from error
+    except failed_call() as error:
+        raise from_os_error(error) from error
     return replace(result, seconds=time.monotonic() - started)
 
 

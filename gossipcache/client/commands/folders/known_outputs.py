@@ -7,7 +7,7 @@ its own stat cache for the large ones.
 import os
 import time
 from collections.abc import Sequence
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import PurePath
 
 from blake3 import blake3
@@ -21,6 +21,7 @@ from gossipcache.model.results import ClusterEntry
 from gossipcache.protocol.digests import has_digest
 from gossipcache.system.disk import OsDisk
 from gossipcache.system.filesystem import DiskFile
+from gossipcache.system.os_errors import suppress_failed_call
 
 
 class KnownOutputs:
@@ -45,7 +46,7 @@ class KnownOutputs:
         # A file that was written in this tick of the clock could change again, and keep its times.
         time.sleep(CLOCK_TICK_NS / 10**9)
         for member in exported:
-            with suppress(OSError):  # Another program may be changing the output.
+            with suppress_failed_call():  # Another program may be changing the output.
                 self._identify(member)
         self._known.sync(self._disk, self._root)
         self._cache_file.save(self._known.build_cache())

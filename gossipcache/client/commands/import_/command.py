@@ -13,11 +13,11 @@ from gossipcache.client.commands.import_.sources import (
 )
 from gossipcache.client.commands.import_.space_advice import advise_for_file
 from gossipcache.client.transport.api import ControlClient
-from gossipcache.client.transport.caller_errors import mark_errors
 from gossipcache.errors import NoSpace
 from gossipcache.model.path_filter import ALL_PATHS, PathFilter
 from gossipcache.model.results import ImportResult, ProgressCallback
 from gossipcache.requests import MAX_SMALL_IMPORT_BYTES, ImportRequest
+from gossipcache.system.os_errors import mark_errors
 lazy from gossipcache.client.commands.import_.tree import import_tree
 
 

@@ -7,7 +7,6 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from gossipcache.client.transport.caller_errors import raise_if_callers
 from gossipcache.client.transport.warnings import warning_handler
 from gossipcache.model.modes import (
     UNKNOWN_ACL,
@@ -21,6 +20,7 @@ from gossipcache.model.results import ContentResult
 from gossipcache.model.warnings import UNKNOWN_ACL_WARNING
 from gossipcache.requests import ImportRequest
 from gossipcache.system.acls import read_acl
+from gossipcache.system.os_errors import failed_call
 
 
 def add_mask(request: ImportRequest, mask: int) -> ImportRequest:
@@ -47,8 +47,7 @@ def read_stream_mask(file: str | int) -> int:
     """
     try:
         status = os.stat(file)
-    except OSError as error:  # The read reports the cause.
-        raise_if_callers(error)
+    except failed_call():  # The read reports the cause.
         return 0
     is_stored = stat.S_ISREG(status.st_mode) or stat.S_ISBLK(status.st_mode)
     return (
@@ -68,8 +67,7 @@ def read_content_mask(content: object) -> int:
         descriptor = content.fileno()  # type: ignore[attr-defined]
     except AttributeError, NotImplementedError, ValueError:  # It has none, or is closed.
         return 0
-    except OSError as error:
-        raise_if_callers(error)
+    except failed_call():
         return 0
     return read_stream_mask(descriptor)
 

@@ -8,7 +8,6 @@ import os
 import select
 import stat
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from pathlib import PurePath
 from typing import BinaryIO, NamedTuple
 
@@ -19,12 +18,13 @@ from gossipcache.client.commands.import_.source_modes import (
     read_source_acl,
     read_stream_mask,
 )
-from gossipcache.client.transport.caller_errors import raise_if_callers
 from gossipcache.errors import NotPermitted, UsageError, from_os_error
 from gossipcache.model.modes import derive_mask
 from gossipcache.model.units import clamp_mtime
 from gossipcache.requests import ImportRequest
 from gossipcache.system.accelerators import open_nonblocking
+from gossipcache.system.os_errors import failed_call, suppress_failed_call
+from gossipcache.system.paths import seems_file, seems_symlink
 
 READ_CHUNK_BYTES = 1024 * 1024
 IDLE_POLL_INTERVAL_MS = 500
@@ -57,9 +57,9 @@ class ImportSource(NamedTuple):
             is_directory = stat.S_ISDIR(status.st_mode)
             is_regular_file = stat.S_ISREG(status.st_mode) and _has_accurate_size(path, status)
         except (FileNotFoundError, NotADirectoryError) as error:
-            problem = "is a broken symlink" if os.path.islink(path) else "does not exist"
+            problem = "is a broken symlink" if seems_symlink(path) else "does not exist"
             raise UsageError(f"cannot import {path}: it {problem}", "check the path") from error
-        except OSError as error:
+        except failed_call() as error:
             raise from_os_error(error) from error
         return cls(path, is_directory, is_regular_file)
 
@@ -77,7 +77,7 @@ class ImportSource(NamedTuple):
             raise NotPermitted(
                 f"cannot read {self.path}: {error.strerror}", "check its owner and mode"
             ) from error
-        except OSError as error:
+        except failed_call() as error:
             raise from_os_error(error) from error
 
     def iter_chunks(self) -> Iterator[bytes]:
@@ -95,8 +95,7 @@ class ImportSource(NamedTuple):
                     if chunk == b"":
                         return
                     yield chunk or b""
-            except OSError as error:
-                raise_if_callers(error)
+            except failed_call() as error:
                 error.filename = str(self.path)
                 raise from_os_error(error) from error
 
@@ -121,7 +120,7 @@ def choose_name(path: PurePath | None, cid: str | None, *, by_digest: bool) -> s
     if cid is None:
         return path.name
     is_folder = isinstance(cid, str) and cid.endswith("/")  # Another type is reported later.
-    return cid + path.name if is_folder and os.path.isfile(path) else cid
+    return cid + path.name if is_folder and seems_file(path) else cid
 
 
 def check_unique_names(requests: Iterable[ImportRequest], hint: str) -> None:
@@ -139,7 +138,7 @@ def check_unique_names(requests: Iterable[ImportRequest], hint: str) -> None:
 
 def check_stdin_not_at_eof() -> None:
     """Raise `UsageError` if stdin is a non-empty file that is positioned at its end."""
-    with suppress(OSError):  # A pipe has no position, and the read reports a closed stdin.
+    with suppress_failed_call():  # A pipe has no position, and the read reports a closed stdin.
         status = os.fstat(0)
         if stat.S_ISREG(status.st_mode) and 0 < status.st_size <= os.lseek(0, 0, os.SEEK_CUR):
             raise UsageError(
@@ -181,7 +180,7 @@ def read_small_file(request: ImportRequest, limit_bytes: int) -> tuple[ImportReq
             data = file.read(before.st_size + 1)
             after = os.fstat(file.fileno())
             request = add_file_attributes(request, file.fileno(), after)
-    except OSError:
+    except failed_call():
         return None
     is_same = (before.st_size, before.st_mtime_ns) == (after.st_size, after.st_mtime_ns)
     if not is_same or len(data) != before.st_size:
@@ -196,5 +195,5 @@ def _has_accurate_size(path: str, status: os.stat_result) -> bool:
     try:
         with open(path, "rb", buffering=0) as file:
             return len(file.read(status.st_size + 1)) == status.st_size
-    except OSError:
+    except failed_call():
         return True  # The import will report why it is unreadable.

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from gossipcache.client.commands.import_.space_advice import advise_for_directory
 from gossipcache.client.commands.import_.spread import check_spread_options, send_spread
 from gossipcache.client.transport.api import ControlClient
-from gossipcache.client.transport.caller_errors import convert_os_error
 from gossipcache.errors import (
     BaseUnusable,
     Conflict,
@@ -21,6 +20,7 @@ from gossipcache.errors import (
     NotPermitted,
     SourceChanged,
     advise_option,
+    from_os_error,
     make_source_changed_error,
 )
 from gossipcache.files.scan import (
@@ -50,6 +50,7 @@ from gossipcache.requests import ImportRequest
 from gossipcache.system.disk import OsDisk, OsFile
 from gossipcache.system.filesystem import Buffer, DiskFile, decode_path
 from gossipcache.system.mapped_writes import may_have_mapped_writer
+from gossipcache.system.os_errors import failed_call
 from gossipcache.system.thread_call import ThreadCall
 
 LFS_WARNING = (
@@ -116,8 +117,8 @@ def import_tree(
     except NotPermitted:
         check_readable(OsDisk(), root, tree)  # If a file is the cause, name all of them.
         raise
-    except OSError as error:
-        raise convert_os_error(error) from error
+    except failed_call() as error:
+        raise from_os_error(error) from error
     warnings = (*result.warnings, *tree.iter_warnings())
     if _has_lfs_objects(tree):
         warnings += (LFS_WARNING,)

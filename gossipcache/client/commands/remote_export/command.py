@@ -52,6 +52,7 @@ from gossipcache.ssh.messages.common import MAX_SOURCE_MESSAGE_BYTES, make_unexp
 from gossipcache.ssh.messages.export import Export, Exported, Exporting
 from gossipcache.ssh.reconnector import Reconnector
 from gossipcache.system.concurrency import run_with_background
+from gossipcache.system.os_errors import failed_call
 from gossipcache.system.signals import run_interruptibly
 
 ALL_HOSTS = "all"
@@ -193,7 +194,7 @@ class RemoteExport:
             with closing(launcher):
                 while not row.finished.is_set():
                     await self._log_in_and_export(row, installer, reconnector, warn)
-        except (GossipcacheError, OSError) as error:
+        except (GossipcacheError, failed_call()) as error:
             if isinstance(error, UnsupportedVersion):
                 error.hint = self._suggest_upgrade(host)
             row.update(state="failed", error=describe_failure(error))
