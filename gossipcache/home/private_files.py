@@ -16,7 +16,7 @@ from gossipcache.errors import (
     IntegrityError,
     NotPermitted,
 )
-from gossipcache.system.os_errors import failed_call, suppress_failed_call
+from gossipcache.system.os_errors import failed_call, is_failed_call, suppress_failed_call
 from gossipcache.system.paths import is_dir, make_os_error, read_if_present
 from gossipcache.system.text import decode_typed_text, extract_value
 
@@ -92,9 +92,10 @@ def write_private_file(path: Path, data: bytes | bytearray, *, sync: bool = True
             if sync:
                 os.fsync(descriptor)
         os.replace(staged, path)
-    except failed_call() as error:
+    except BaseException as error:
         staged.unlink(missing_ok=True)
-        error.filename = error.filename or str(path)
+        if is_failed_call(error):
+            error.filename = error.filename or str(path)
         raise
     if not sync:
         return

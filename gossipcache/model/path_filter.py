@@ -6,8 +6,9 @@ from contextlib import suppress
 from functools import lru_cache
 from itertools import accumulate
 from pathlib import PurePath
+from typing import Annotated
 
-from msgspec import Struct
+from msgspec import Meta, Struct
 lazy from pathspec.patterns.gitignore.spec import GitIgnoreSpecPattern
 
 from gossipcache.model.base_errors import UsageError
@@ -25,7 +26,7 @@ _RSYNC_RULE = r"[-+]\s"
 _NAMED_CLASSES = {
     "alnum": "0-9A-Za-z", "alpha": "A-Za-z", "blank": " \t", "cntrl": "\x01-\x1f\x7f",
     "digit": "0-9", "graph": '"-~!', "lower": "a-z", "print": " -~", "space": " \t\n\r",
-    "punct": ':-@"-,.!_-`^{-~', "upper": "A-Z", "xdigit": "0-9A-Fa-f",
+    "punct": ':-@"-.!_-`^{-~', "upper": "A-Z", "xdigit": "0-9A-Fa-f",
 }  # fmt: skip
 """Git has the classes of POSIX, and `pathspec` has not."""
 
@@ -39,7 +40,7 @@ class PathFilter(Struct, frozen=True, omit_defaults=True):
 
     include: tuple[str, ...] = ()
     exclude: tuple[str, ...] = ()
-    exclude_from_count: int = 0
+    exclude_from_count: Annotated[int, Meta(ge=0, le=2**32)] = 0
     """How many of the first lines of `exclude` are from files. The others were options."""
 
     def __post_init__(self) -> None:

@@ -13,6 +13,7 @@ catches `OSError` itself:
 import io
 import sys
 from collections.abc import Callable
+from typing import TypeGuard
 
 _NOTE = "raised by the `progress` callback"
 
@@ -21,7 +22,7 @@ class _NoError(OSError):
     """Is never raised, so an `except` clause with it matches nothing."""
 
 
-def is_failed_call(error: BaseException | None) -> bool:
+def is_failed_call(error: BaseException | None) -> TypeGuard[OSError]:
     """Return whether `error` is an `OSError` of ours. One without an errno is not."""
     if not isinstance(error, OSError) or _NOTE in getattr(error, "__notes__", ()):
         return False

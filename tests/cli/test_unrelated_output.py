@@ -23,6 +23,7 @@ from gossipcache.files.reserved_names import staging_dir_name
 from gossipcache.files.stat_cache import CLOCK_TICK_NS
 from gossipcache.files.stat_cache_files import DeleteRecordFile, StatCacheFile
 from gossipcache.requests import TaskQuery
+from gossipcache.system.paths import make_os_error
 from tests.cli.conftest import RunCli
 from tests.embedded import EmbeddedDaemon
 from tests.fakes.outages import fail_calls
@@ -341,7 +342,7 @@ def test_directory_that_was_unreadable_during_the_first_export_stays_protected(
 
     def list_unless_private(path: bytes) -> list[bytes]:
         if path == bytes(data / "thesis"):  # chmod would not stop root.
-            raise PermissionError
+            raise make_os_error(errno.EACCES)
         return listdir(path)
 
     fill(data, "thesis/chapter")

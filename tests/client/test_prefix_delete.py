@@ -51,7 +51,8 @@ def test_keep_last_does_not_count_image_that_was_pushed_by_digest(
         "e9 e10 e100",
         "epoch=9-step=900.ckpt epoch=10-step=1000.ckpt epoch=11-step=1100.ckpt",
         "epoch=9-loss=0.5.ckpt epoch=10-loss=0.25.ckpt epoch=11-loss=2.ckpt",
-        "v1.9 v1.10.0 v2",
+        "v1.9.0 v1.10.0 v2",
+        "model-08.h5 model-09.h5 model-10.h5",
         "2026-12-31 2027-01-01T08:00:00 2027-01-01T09:00:00",
         "db-20261231_2300.sql db-20270101_0800.sql db-20270101_0900.sql",
         "model@v9 model@v10 model@v11",
@@ -78,6 +79,11 @@ def test_keep_last_goes_by_time_when_tags_have_no_order(tags: str) -> None:
         ("step-", "step-1.pt step-1.pt.bak step-2.pt step-3.pt", "step-1.pt"),
         ("step-", "step-2-gpu0.pt step-2-gpu1.pt step-2-gpu2.pt", ""),
         ("step-", "step-2-0.pt step-2-1.pt step-2-2.pt", ""),
+        ("c-", "c-1.0.pt c-1.1.pt c-2.0.pt c-2.1.pt c-3.0.pt", "c-1.0.pt c-1.1.pt"),
+        ("step-", "step-1 step-1@best step-2 step-3", "step-1"),
+        ("", "step-1/a best.pt@acc best.pt@f1 best.pt@loss", ""),
+        ("m", "m@v10 m@v11 m@v12 m@v8 m@v9 m@v9-best", "m@v10 m@v8"),
+        ("", "resnet50@v1 resnet50@v2 resnet50@v3", "resnet50@v1"),
         ("s", "s1-g0 s1-g1 s2-g0 s2-g1 s3-g0 s3-g1", "s1-g0 s1-g1"),
         ("", "config.yaml notes2.txt step-1/a step-2/a step-3/a latest logs/1.csv", "step-1/a"),
         ("", "config.yaml step-1/a latest logs/1.csv", ""),
@@ -99,9 +105,10 @@ def test_keep_last_keeps_what_is_not_an_old_version(prefix: str, names: str, del
         ("model-1.pt model-2.pt model-3.pt optim-1.pt optim-2.pt", "run/model-"),
         ("0/a 1/a step-1/a step-2/a", "run/step-"),
         ("model@v1 model@v2 notes@v1 notes@v2", "run/model"),
-        ("resnet50-step-1 resnet50-step-2", "run/resnet50-step-"),
-        ("rank-0-step-1.pt rank-1-step-1.pt", "run/rank-0-step-"),
-        ("model-00001-of-00002.bin model-00002-of-00002.bin", "run/model-00001-of-"),
+        ("checkpoint-500/a eval_1.json eval_2.json", "run/eval_"),
+        ("resnet50-step-1 resnet50-step-2", None),
+        ("rank-0-step-1.pt rank-1-step-1.pt", None),
+        ("model-00001-of-00002.bin model-00002-of-00002.bin", None),
         ("step-1.pt step-1.json step-2.pt step-2.json", None),
         ("app-a3f9c2e app-0b1d2c3 app-deadbee", None),
         ("main.tar dev.tar", None),
@@ -116,7 +123,7 @@ def test_keep_last_refuses_when_the_series_is_unclear(names: str, better: str | 
     assert plan(mixed, "run/", 0) == mixed
     assert plan(mixed, "run/", len(mixed)) == []
     if better is None:
-        assert "prefix" not in raised.value.hint
+        assert "the prefix of" not in raised.value.hint
     else:
         assert repr(better) in raised.value.hint
         selected = [name for name in mixed if name.startswith(better)]

@@ -131,7 +131,7 @@ def delete_name(
         result = connect().send(replace(request, task=found))
     except EntryNotFound as error:
         if found.cid.endswith("/") and not request.local:  # The folder may have another tag.
-            check_not_in_directory(connect(), found.cid)
+            check_not_in_directory(connect(), found.cid, found.tag)
             explain_miss(connect, found, error)
         raise
     open_checkouts().remove_task(found)

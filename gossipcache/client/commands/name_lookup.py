@@ -118,9 +118,11 @@ def find_enclosing_directories(
     return []
 
 
-def check_not_in_directory(client: ControlClient, prefix: str) -> None:
+def check_not_in_directory(client: ControlClient, prefix: str, tag: str | None = None) -> None:
     """Raise `UsageError` if a deletion under `prefix` would seem to succeed, and delete nothing."""
     for directory in find_enclosing_directories(client, prefix, strict=True):
+        if tag not in (None, directory.tag):
+            continue
         delete = format_command("delete", directory.name, tag=directory.tag)
         raise UsageError(
             f"cannot delete the names that start with {prefix!r}: {directory.name!r} is an imported"

@@ -16,6 +16,8 @@ from gossipcache.model.units import format_truncated_list
 _DATE = r"\d{4}(?P<dash>[-_]?)\d\d(?P=dash)\d\d(?:[-_T ]\d\d[-_:]?\d\d(?:[-_:]?\d\d)?)?(?!\d)"
 _NUMBER_PATTERN = re.compile(rf"{_DATE}|\d+(?:\.\d+)*", re.ASCII)
 """An ISO date with its time is one number, and so is a version such as `1.10.0`."""
+_EXTENSION_PATTERN = re.compile(r"\.[a-z]{1,3}\d$")
+"""The digit of `.h5` or `.bz2` is no number."""
 _PLACEHOLDER = "\0"
 """Stands for a number in a shape. No name has this character."""
 
@@ -37,15 +39,12 @@ def find_versions(names: Collection[Name], prefix: str, count: int) -> list[Vers
 
     Raises `UsageError` if there may be more than `count` versions, and we cannot tell which.
     """
-    tag_counts = Counter(name for name, _ in names)
-    by_shape: defaultdict[str, list[Name]] = defaultdict(list)
-    for name, tag in sorted(names):
-        shape = name if tag_counts[name] > 1 else compute_shape(name, prefix)
-        if shape is not None:
-            by_shape[shape].append((name, tag))
-    candidates = [by_shape[shape] for shape in _omit_variants(by_shape)]
-    # A name that resembles no other, such as `notes2.txt`, is no rival of a series.
+    candidates = _list_candidates(sorted(names), prefix)
+    # A name that resembles no other, such as `notes2.txt`, is no rival of a series. But a lone
+    # folder may be the first checkpoint of a run, beside its numbered logs.
     rivals = [members for members in candidates if len(members) > 1]
+    if rivals and not any(map(_has_folder, rivals)):
+        rivals += filter(_has_folder, candidates)
     if len(rivals) == 1 or len(candidates) == 1:
         return _group_versions(max(candidates, key=len), prefix, count)
     most_versions = max(map(len, rivals), default=len(candidates or names))
@@ -54,18 +53,37 @@ def find_versions(names: Collection[Name], prefix: str, count: int) -> list[Vers
     return []
 
 
+def _list_candidates(names: Sequence[Name], prefix: str) -> list[list[Name]]:
+    """Return the names of each shape, or if there is no such series, the tags of each name."""
+    by_shape: defaultdict[str, list[Name]] = defaultdict(list)
+    by_name: defaultdict[str, list[Name]] = defaultdict(list)
+    for name, tag in names:
+        by_name[name].append((name, tag))
+        if (shape := compute_shape(name, prefix)) is not None:
+            by_shape[shape + tag].append((name, tag))
+    if by_shape and len(by_name) > 1:
+        return [by_shape[shape] for shape in _omit_variants(by_shape)]
+    return [members for members in by_name.values() if len(members) > 1 or by_shape]
+
+
+def _has_folder(names: Sequence[Name]) -> bool:
+    return any(name.endswith("/") for name, _ in names)
+
+
 def compute_shape(name: str, prefix: str) -> str | None:
     """Return `name` with a placeholder for each number after `prefix`, or None if it has none."""
     numbers = _find_numbers(name, prefix)
     if not numbers:
         return None
-    start = numbers[0].start()
-    return name[:start] + _NUMBER_PATTERN.sub(_PLACEHOLDER, name[start:].removesuffix("/"))
+    start, end = numbers[0].start(), numbers[-1].end()
+    ending = name[end:].removesuffix("/")
+    return name[:start] + _NUMBER_PATTERN.sub(_PLACEHOLDER, name[start:end]) + ending
 
 
 def _find_numbers(name: str, prefix: str) -> list[re.Match[str]]:
     """Return the numbers after `prefix`, including one that starts inside it."""
-    return [match for match in _NUMBER_PATTERN.finditer(name) if match.end() > len(prefix)]
+    matches = _NUMBER_PATTERN.finditer(_EXTENSION_PATTERN.sub("", name))
+    return [match for match in matches if match.end() > len(prefix)]
 
 
 def _parse_number(text: str) -> tuple[int, ...]:
@@ -105,16 +123,18 @@ def _group_versions(series: Sequence[Name], prefix: str, count: int) -> list[Ver
         raise _make_number_error(series[0][0], prefix, count)
     by_number: defaultdict[tuple[int, ...], list[Name]] = defaultdict(list)
     for member, (first, *_) in numbers.items():
-        by_number[_parse_number(first[0])].append(member)
+        number = _parse_number(first[0])
+        # In `200.3`, the second part may be a rank.
+        by_number[number[:1] if first[0].count(".") == 1 else number].append(member)
     return [Version(tuple(members), number) for number, members in by_number.items()]
 
 
 def _list_tags(series: Sequence[Name]) -> list[Version]:
     """Return a version for each tag. The digits of hashes have no order, unlike `v9` and `v10`."""
-    is_ordered = len({compute_shape(tag, "") for _, tag in series} - {None}) == 1
-    return [
-        Version(((name, tag),), _parse_number(tag) if is_ordered else ()) for name, tag in series
-    ]
+    shapes = {tag: compute_shape(tag, "") for _, tag in series}
+    counts = Counter(filter(None, shapes.values()))
+    numbers = {tag: _parse_number(tag) for tag, shape in shapes.items() if counts[shape or ""] > 1}
+    return [Version(((name, tag),), numbers.get(tag, ())) for name, tag in series]
 
 
 def _make_series_error(groups: Sequence[Sequence[Name]], prefix: str, count: int) -> UsageError:
@@ -141,9 +161,10 @@ def _find_stem(series: Sequence[Name], prefix: str) -> str:
 
 
 def _make_number_error(example: str, prefix: str, count: int) -> UsageError:
-    stems = [example[: match.start()] for match in _find_numbers(example, prefix)]
-    choices = " or ".join(map(repr, stems))
+    # We suggest no prefix. One that ends before a rank would delete a part of every checkpoint.
+    folder = prefix[: prefix.rfind("/") + 1]
     return UsageError(
         f"cannot keep the last {count} under {prefix!r}: {example!r} has several numbers",
-        f"end the prefix just before the number that counts the versions: {choices}",
+        "end the prefix just before the number of the step; if a rank comes first, give each step"
+        f" a folder like '{folder}step-1/'",
     )

@@ -87,7 +87,7 @@ class DownloadProgress:
     """The nodes that a stalled download is waiting for, or empty while pieces are arriving."""
     busy_parent: NodeId | None = None
     """The parent at which the download is waiting for its turn. That is not a stall."""
-    traffic: DownloadTraffic | None = None
+    traffic: DownloadTraffic | None = field(default=None, compare=False)
     """The download's own counts, which go on rising if it outlasts its caller."""
 
 
