@@ -305,11 +305,16 @@ def test_name_has_the_copies_that_its_write_reports(tmp_path: Path, command: str
         assert (tmp_path / "out/c1/1").read_bytes() == (tmp_path / "first/c1/1").read_bytes()
 
 
-def test_move_reports_the_copies_of_its_scarcest_shard_when_room_is_short(tmp_path: Path) -> None:
+def test_only_a_rollback_goes_on_when_the_copies_cannot_fit(tmp_path: Path) -> None:
     with start_with_dataset(tmp_path / "source", 2, quota="5MiB") as (node, _):
         node.import_bytes(b"old", "live", copies=2)
-        result = node.move("images", "live", replace=True)
-        assert result.copies == node.stat("live").fewest_copies == 1
+        with pytest.raises(NoSpace):
+            node.move("images", "live", replace=True)
+        assert (node.read("live"), node.stat("images").fewest_copies) == (b"old", 1)
+
+        node.move("live", "images", replace=True)
+        result = node.rollback("images")
+        assert result.copies == node.stat("images").fewest_copies == 1
         assert "only 1 of 2 copies" in result.warnings[0]
 
 

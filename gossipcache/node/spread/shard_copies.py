@@ -1,7 +1,7 @@
 """Bring the existing shards of a version to the number of copies that its name asks for."""
 
 from collections.abc import AsyncIterator, Iterable, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 
@@ -33,7 +33,8 @@ class ShardKeeper:
         """Keep the shards of an existing version around a block that publishes it.
 
         They get their copies first, as far as machines take them; see `item.scarcest_part`.
-        Raises `NodeUnreachable` before the block unless an online machine has each of them.
+        Before the block, raises `NodeUnreachable` unless an online machine has each of them, and
+        `NoSpace` if their copies cannot fit.
         """
         source, finder = item.content, self.finder
         assert isinstance(source, SignedManifest)
@@ -45,30 +46,34 @@ class ShardKeeper:
         shards = (await finder.read_table(source)).list_distinct()
         async with self.claims.claim(name, (shard.owner for shard in shards)):
             holders = await finder.find_holders(shards)
-            is_online = all(holders.values())
-            renewed = await self.claims.renew(shards, copies if is_online else 1)
+            if not all(holders.values()):
+                is_gone = None in await self.claims.renew(shards, 1)
+                raise (make_gone_error if is_gone else _make_offline_error)(source.manifest)
+            chosen = await self._place(item, holders, copies) if copies > 1 else holders
+            renewed = await self.claims.renew(shards, copies)
             manifests = [signed for signed in renewed if signed is not None]
             if len(manifests) < len(shards):
                 raise make_gone_error(source.manifest)
-            if not is_online:
-                raise _make_offline_error(source.manifest)
             if copies > 1:
-                chosen = await self._place(holders, copies)
                 placed = zip(manifests, (chosen[shard] for shard in shards), strict=True)
                 goals = await copy_shards(self.publisher.replicator, placed, copies)
                 item.scarcest_part = max(goals, key=lambda goal: goal.missing_count)
             yield
 
     async def _place(
-        self, holders: dict[Shard, list[NodeId]], copies: int
+        self, item: Publication, holders: dict[Shard, list[NodeId]], copies: int
     ) -> dict[Shard, list[NodeId]]:
-        """Choose the machines as an import does. A lack of room must not prevent a rollback."""
+        """Choose the machines as an import does. Raises `NoSpace`, but never for a rollback."""
         machines = await self.publisher.handover.list_machines()
         demand = ShardDemand((), reused=holders, leftovers={}, copies=copies, head_bytes=0)
-        with suppress(NoSpace):
-            place = partial(place_shards, demand, machines)
+        place = partial(place_shards, demand, machines)
+        try:
             return (await self.publisher.env.workers.run(place)).reused
-        return holders
+        except NoSpace as error:
+            if item.action == "rollback":
+                return holders
+            action = f"{item.action} to {item.manifest.display_name} with {copies} copies"
+            raise NoSpace(f"cannot {action}: there is too little room", error.hint) from error
 
 
 async def copy_shards(
