@@ -18,12 +18,12 @@ from gossipcache.files.output_modes import OutputModes
 from gossipcache.files.output_options import FileAttributes, OutputOptions
 from gossipcache.files.rename_transaction import FILE_EXISTS_HINT
 from gossipcache.files.staging_dirs import StagingDirs
+from gossipcache.files.stat_cache import has_changed
 from gossipcache.model.modes import extend_mask
 from gossipcache.model.units import format_truncated_list
 from gossipcache.system.filesystem import Disk, DiskFile, FileStat
 from gossipcache.system.os_errors import failed_call, suppress_failed_call
 lazy from gossipcache.files.source_files import find_hub_file, resolve_and_stat, trace_symlink
-lazy from gossipcache.files.stat_cache import has_changed
 lazy from gossipcache.protocol.listing import FileEntry
 
 _FAT_TICK_NS = 2 * 10**9
