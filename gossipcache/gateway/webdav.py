@@ -29,7 +29,13 @@ from gossipcache.gateway.context import FrontendContext
 from gossipcache.gateway.folders import copy_folder, delete_folder
 from gossipcache.gateway.frontend import Frontend
 from gossipcache.gateway.listing import PathLister
-from gossipcache.gateway.objects import CACHE_TTL_S, SANDBOX_HEADER, check_public_name, format_etag
+from gossipcache.gateway.objects import (
+    CACHE_TTL_S,
+    SANDBOX_HEADER,
+    check_public_name,
+    format_etag,
+    is_permitted,
+)
 from gossipcache.gateway.paths import (
     PathInfo,
     PathResolver,
@@ -266,10 +272,17 @@ class WebDavFrontend(Frontend):
         await exchange.respond(201)
 
     async def _check_hides_no_folder(self, request: CopyRequest) -> None:
-        """Refuse a new name that a folder has, because a client would no longer find that."""
-        is_new = await self.objects.find(TaskQuery(request.to_name), is_path=True) is None
-        if is_new and await self._lister.has_folder(request.to_name):
+        """Refuse a new name if a file and a folder would share one. A client sees only the file."""
+        if await self.objects.find(TaskQuery(request.to_name), is_path=True) is not None:
+            return
+        if await self._lister.has_folder(request.to_name):
             raise _make_exists_error(request)
+        for parent in filter(is_permitted, list_parent_names(request.to_name)):
+            if await self.objects.find(TaskQuery(parent)) is not None:
+                raise Conflict(
+                    f"cannot create {request.to_name!r}: {parent!r} is no folder",
+                    "change the Destination",
+                )
 
     async def _copy_collection(self, request: CopyRequest, depth: str) -> None:
         """Copy or move each entry of a folder to a new one. rclone renames a folder this way."""

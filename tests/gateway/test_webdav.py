@@ -233,6 +233,8 @@ def test_copy_is_refused_when_it_would_hide_a_folder(gateways: Gateways, tmp_pat
         for overwrite, status in (("F", 412), ("T", 409)):
             headers = {"Destination": f"/cache/hidden/{target}", "Overwrite": overwrite}
             assert two(method, f"/cache/hidden/{source}", headers=headers).status == status
+    below_file = {"Destination": "/cache/hidden/file/below"}
+    assert two(method, "/cache/hidden/used/file", headers=below_file).status == 409
     assert [entry.name for entry in one.node.list("hidden/")] == before
     one.node.delete("hidden/")
 
@@ -354,3 +356,13 @@ def test_node_does_not_report_a_shutdown_when_client_hangs_up() -> None:
         call_api(holder.client, "PUT", "/v1/limits", body={"upload_rate": "none"})
         assert gateway("GET", "/cache/large").status == 200
         assert "shutting down" not in (reader.home / "node.log").read_text()
+
+
+@pytest.mark.slow
+def test_move_does_not_make_a_permanent_name_expire(gateways: Gateways) -> None:
+    one, _ = gateways
+    one.node.import_bytes(b"trial", "lifetime/trial", ttl_s=3600)
+    one.node.import_bytes(b"final", "lifetime/final")
+    one("MOVE", "/cache/lifetime/trial", headers={"Destination": "/cache/lifetime/final"})
+    assert one.node.read("lifetime/final") == b"trial"
+    assert one.node.stat("lifetime/final").expires_at is None
