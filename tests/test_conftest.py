@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.cpu_times import measure_cpu_s
+
 ROOT = Path(__file__).parent.parent
 MODULE = """
 import pytest
@@ -38,3 +40,13 @@ def test_run_leaves_only_the_files_of_a_module_that_failed(tmp_path: Path) -> No
     left = {path.name for path in base.glob("*/test_*")}
     assert left == {"test_failing.own", "test_failing.shared"}
     assert len(list(base.glob("test_write[0-9]"))) == len(modules)
+
+
+@pytest.mark.slow
+def test_cpu_time_includes_a_running_grandchild():
+    program = "import sys, time\nwhile time.process_time() < 0.2: pass\nprint(flush=True); input()"
+    command = ["sh", "-c", '"$@"; :', "sh", sys.executable, "-c", program]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as shell:
+        shell.stdout.readline()
+        assert measure_cpu_s(shell.pid) >= 0.18  # The kernel rounds two times down to 10 ms.
+        shell.communicate(b"\n")
