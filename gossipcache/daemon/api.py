@@ -28,7 +28,7 @@ from gossipcache.errors import (
 from gossipcache.home.directory import Home
 from gossipcache.httpd.exchange import JSON_HEADER, Exchange, HttpRequest, status_for_error
 from gossipcache.httpd.ndjson import encode_error_line, encode_line
-from gossipcache.model.version import API_REVISION
+from gossipcache.model.version import API_REVISION, OLDEST_API_REVISION
 from gossipcache.node.audit import Caller, current_caller
 from gossipcache.node.node import Node
 from gossipcache.node.warnings import collect_warnings
@@ -145,8 +145,8 @@ class ControlApi:
 
 
 def _check_revision(revision: str | None) -> None:
-    """Refuse a client that expects another `API_REVISION`. Programs such as curl name none."""
-    if revision not in (None, str(API_REVISION)):
+    """Refuse a client whose `API_REVISION` we do not serve. Programs such as curl name none."""
+    if revision not in (None, *map(str, range(OLDEST_API_REVISION, API_REVISION + 1))):
         raise UnsupportedVersion(
             "cannot use the node: it runs another build of gossipcache"
             f" (its API has revision {API_REVISION}, not {revision})",

@@ -49,13 +49,16 @@ def test_library_names_other_build_when_outline_differs(
         daemon.cache.export("model", tmp_path / "output", include="weights")
 
 
-@pytest.fixture(params=["another revision", "no revisions"])
+@pytest.fixture(params=["newer revision", "older revision", "no revisions"])
 def other_node(request, daemon, monkeypatch):
     """Return a node that has `model`, and then turns out to be of another build."""
     daemon.put("model", b"content")
     daemon.cache.close()
-    if request.param == "another revision":
+    if request.param == "newer revision":
         monkeypatch.setattr("gossipcache.daemon.api.API_REVISION", API_REVISION + 1)
+        monkeypatch.setattr("gossipcache.daemon.api.OLDEST_API_REVISION", API_REVISION + 1)
+    elif request.param == "older revision":
+        monkeypatch.setattr("gossipcache.daemon.api.API_REVISION", API_REVISION - 1)
     else:
         monkeypatch.setattr("gossipcache.daemon.api._check_revision", refuse_revision)
     return daemon
@@ -85,6 +88,11 @@ def test_once_fails_before_its_command_when_node_has_other_revision(run, other_n
 @pytest.mark.parametrize("command", ["status", "members"])
 def test_command_for_upgrade_works_when_node_has_other_revision(run, other_node, command):
     assert run(command).code == 0
+
+
+def test_command_works_when_node_has_only_added_fields(run, daemon, monkeypatch):
+    monkeypatch.setattr("gossipcache.daemon.api.API_REVISION", API_REVISION + 1)
+    assert run("ls").code == 0
 
 
 def test_revision_is_checked_once_for_each_connection(daemon, monkeypatch):
