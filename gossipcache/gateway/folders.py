@@ -82,7 +82,7 @@ async def _delete_current(objects: ObjectStore, entry: ClusterEntry, *, is_moved
 async def _check_available(objects: ObjectStore, entries: Sequence[ClusterEntry]) -> None:
     """Raise `NodeUnreachable` unless each entry has a reachable copy, or needs none."""
     nodes = sorted({holder.node for entry in entries for holder in entry.holders})
-    probe = await objects.node.services.inspector.probe_members(nodes)
+    probe = await objects.node.services.member_prober.probe_members(nodes)
     for entry in entries:
         if not probe.count_copies(entry):
             # The listing may predate an announcement. This waits for one, or explains the loss.

@@ -13,7 +13,7 @@ from gossipcache.dht.membership.service import MembershipService
 from gossipcache.errors import GossipcacheError, NodeUnreachable, NotFound, NotPermitted
 from gossipcache.model.hints import UPGRADE_HINT, format_command, mark_as_remote
 from gossipcache.model.ids import Address, NodeId, TaskId, parse_node_id
-from gossipcache.model.results import DownloadSource
+from gossipcache.model.results import DownloadSource, NamedNode
 from gossipcache.model.timeouts import BULK_RPC_TIMEOUT_S, RPC_TIMEOUT_S
 from gossipcache.model.units import format_time
 from gossipcache.net.interface import RpcTransport
@@ -128,6 +128,9 @@ class Members:
         if member is not None:
             return member.name
         return self.membership.last_names.get(node, node.hex())
+
+    def describe_node(self, node: NodeId) -> NamedNode:
+        return NamedNode(node.hex(), self.get_name(node))
 
     def format_address(self, node: NodeId) -> str:
         """Return a member's primary address, or an empty string if it is unknown."""

@@ -190,9 +190,9 @@ class Node:
     rollback = _delegate_timed("rollback", lambda services: services.copier.rollback)
     stat = _delegate_timed("stat", lambda services: services.inspector.stat_path)
     look_up = _delegate_timed("stat", lambda services: services.inspector.look_up)
-    history = _delegate_timed("history", lambda services: services.inspector.history)
+    history = _delegate_timed("history", lambda services: services.history_reader.history)
     list_cluster_tasks = _delegate_timed(
-        "list", lambda services: services.inspector.list_cluster_tasks
+        "list", lambda services: services.cluster_lister.list_cluster_tasks
     )
     list_entries = _delegate_timed("list", lambda services: services.cluster_names.list_entries)
     resolve = _delegate(lambda services: services.resolver.resolve_for_later_read)

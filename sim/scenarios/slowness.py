@@ -89,7 +89,9 @@ async def run_each_command(cluster: SimCluster, *, writer: str, reader: str) -> 
     async def list_and_watch(node: SimNode) -> None:
         with collect_warnings() as warnings:
             listing = await node.list_cluster_tasks()
-            change = await node.services.inspector.wait_for_version(TaskQuery(f"twice-{writer}"))
+            change = await node.services.version_watcher.wait_for_version(
+                TaskQuery(f"twice-{writer}")
+            )
         assert not warnings, warnings
         assert not listing.silent, listing.silent
         assert change.version is not None

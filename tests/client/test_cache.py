@@ -608,7 +608,7 @@ def test_list_names_schedulers_when_silent_for_one_page_only(
     async def list_page(_prefix: str, after: tuple[str, str] | None) -> ClusterTasks:
         return pages[after]
 
-    monkeypatch.setattr(daemon.node.services.inspector, "list_cluster_tasks", list_page)
+    monkeypatch.setattr(daemon.node.services.cluster_lister, "list_cluster_tasks", list_page)
     with pytest.raises(TimedOut, match="c, d"):
         cache.list()
     with closing(ControlClient(daemon.home)) as client:

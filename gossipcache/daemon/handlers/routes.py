@@ -47,9 +47,9 @@ _ROUTES: tuple[tuple[type[Request[Any]], Callable[[ApiCall, Any], object]], ...]
         lambda call, request: call.node.services.status.describe_ring(request.task)
     ),
     requests.TransfersRequest.handled_by(
-        lambda call, _: call.node.services.inspector.list_transfers()
+        lambda call, _: call.node.services.activity.list_transfers()
     ),
-    requests.ChangesRequest.handled_by(lambda call, _: call.node.services.inspector.list_changes()),
+    requests.ChangesRequest.handled_by(lambda call, _: call.node.services.activity.list_changes()),
     requests.PolicyRequest.handled_by(lambda call, _: call.node.services.admin.describe_policy()),
     requests.PolicyChange.handled_by(
         lambda call, change: call.node.services.admin.change_policy(
@@ -78,7 +78,7 @@ _ROUTES: tuple[tuple[type[Request[Any]], Callable[[ApiCall, Any], object]], ...]
         lambda call, request: call.node.services.maintenance.look_up(request.entry_ids)
     ),
     requests.ProbeRequest.handled_by(
-        lambda call, request: call.node.services.inspector.probe_members(request.nodes)
+        lambda call, request: call.node.services.member_prober.probe_members(request.nodes)
     ),
     requests.PinsRequest.handled_by(lambda call, _: call.node.services.pins.list_pins()),
     requests.BatchImportRequest.handled_by(imports.import_batch),
@@ -107,10 +107,10 @@ _ROUTES: tuple[tuple[type[Request[Any]], Callable[[ApiCall, Any], object]], ...]
         lambda call, request: call.node.history(request.task, timeout_s=request.timeout_s)
     ),
     requests.DiagnosisRequest.handled_by(
-        lambda call, request: call.node.services.inspector.diagnose_availability(request.task)
+        lambda call, request: call.node.services.diagnoser.diagnose_availability(request.task)
     ),
     requests.WatchRequest.handled_by(
-        lambda call, request: call.node.services.inspector.wait_for_version(
+        lambda call, request: call.node.services.version_watcher.wait_for_version(
             request.task, request.after, request.after_digest, request.timeout_s
         )
     ),

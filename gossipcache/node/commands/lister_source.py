@@ -16,6 +16,7 @@ from gossipcache.errors import QuorumLost, TimedOut
 from gossipcache.model.ids import MAX_CID_BYTES, derive_task_id, is_listed
 from gossipcache.model.results import ClusterEntry, ClusterTasks
 from gossipcache.model.warnings import OFFLINE_CAUSE
+from gossipcache.node.commands.cluster_listing import ClusterLister
 from gossipcache.node.commands.read import ReaderFactory, TaskReader
 from gossipcache.node.commands.stat import Inspector
 from gossipcache.protocol.manifest import SignedManifest
@@ -44,6 +45,7 @@ class ClusterNames:
     """The `NameSource` of the node's own users, who may see every name."""
 
     records: RecordClient
+    cluster_lister: ClusterLister
     inspector: Inspector
     readers: ReaderFactory
 
@@ -53,7 +55,7 @@ class ClusterNames:
         Raises `QuorumLost` or `TimedOut` if the page may be incomplete, and `request` forbids that.
         """
         after = None if request.after_name is None else (request.after_name, request.after_tag)
-        page = await self.inspector.list_cluster_tasks(request.prefix, after)
+        page = await self.cluster_lister.list_cluster_tasks(request.prefix, after)
         if page.degraded and request.consistent:
             raise QuorumLost(f"cannot list {request.prefix!r}: {OFFLINE_CAUSE}")
         if request.strict:
@@ -62,7 +64,7 @@ class ClusterNames:
         return replace(page, entries=await self.inspector.census.recount_entries(entries))
 
     async def list_page(self, prefix: str, after: Cursor) -> tuple[Sequence[ClusterEntry], Cursor]:
-        page = await self.inspector.list_cluster_tasks(prefix, after)
+        page = await self.cluster_lister.list_cluster_tasks(prefix, after)
         _check_complete(page, prefix)
         return _select_listed(page), page.next
 

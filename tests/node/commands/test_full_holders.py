@@ -22,8 +22,8 @@ async def fill_disk(world, name):
 def test_full_holder_is_proof_of_a_copy():
     async def test(world):
         await fill_disk(world, "n0")
-        holders, inspector = [world.node("n0").node_id.hex()], world.node("n1").services.inspector
-        probe = await world.run_on_node("n1", lambda _: inspector.probe_members(holders))
+        holders, prober = [world.node("n0").node_id.hex()], world.node("n1").services.member_prober
+        probe = await world.run_on_node("n1", lambda _: prober.probe_members(holders))
         assert (probe.unreachable, probe.doubtful) == ((), ())
 
     run_in_cluster(test)

@@ -8,7 +8,7 @@ import trio
 from trio.testing import MockClock
 
 from gossipcache.model.ids import NodeId
-from gossipcache.node.commands.stat import Inspector
+from gossipcache.node.commands.member_probe import MemberProber
 
 HOLDER = "01" * 16
 
@@ -31,13 +31,13 @@ async def test_holder_is_proof_only_when_it_answers_and_is_not_suspected(
         if not answers:
             await trio.sleep_forever()
 
-    services = {field.name: Mock() for field in fields(Inspector)}
+    services = {field.name: Mock() for field in fields(MemberProber)}
     services["members"].node_id = NodeId(bytes(16))
     services["membership"].get_member.return_value = Mock(state=state, is_available=True)
     services["transport"].round_trips.is_slow.return_value = is_slow
     services["locator"].probe_node = probe_node
 
-    probe = await Inspector(**services).probe_members([HOLDER])
+    probe = await MemberProber(**services).probe_members([HOLDER])
 
     assert probe.unreachable == ((HOLDER,) if verdict == "unreachable" else ())
     assert probe.doubtful == ((HOLDER,) if verdict == "doubtful" else ())

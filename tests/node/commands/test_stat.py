@@ -36,12 +36,12 @@ def test_list_transfers_shows_active_download_on_every_node() -> None:
         await world.run_on_node("n0", lambda node: node.push(request))
         await trio.sleep(3)
         for name in world.running_names():
-            (transfer,) = (await world.node(name).services.inspector.list_transfers()).transfers
+            (transfer,) = (await world.node(name).services.activity.list_transfers()).transfers
             assert (transfer.name, transfer.size, transfer.node.name) == ("report", LONG, "n1")
             assert [source.name for source in transfer.sources] == ["n0"]
             assert 0 < transfer.pieces_present < transfer.pieces == LONG // PIECE_BYTES
         await trio.sleep(20)
-        assert (await world.node("n0").services.inspector.list_transfers()).transfers == ()
+        assert (await world.node("n0").services.activity.list_transfers()).transfers == ()
 
     run_in_cluster(test, nodes=4, transfer=SLOW)
 
@@ -58,7 +58,7 @@ def test_list_changes_shows_action_and_node() -> None:
         await world.run_on_node("n2", lambda node: node.delete(make_delete_request("latest")))
         await world.kill("n1")
         await trio.sleep(2)
-        found = await world.node("n3").services.inspector.list_changes()
+        found = await world.node("n3").services.activity.list_changes()
         assert summarize_changes(found.changes) == [
             ("latest", "deleted", "n2"),
             ("report", "published", "n3"),
@@ -75,7 +75,7 @@ def test_diagnose_reports_offline_holder_until_export_succeeds() -> None:
         path = world.machines["n0"].write_user_file("in", b"x" * 3 * PIECE_BYTES)
         request = make_import_request(path, "k")
         await world.run_on_node("n0", partial(SimNode.import_file, request=request))
-        found = await world.node("n1").services.inspector.diagnose_availability(query("k"))
+        found = await world.node("n1").services.diagnoser.diagnose_availability(query("k"))
         assert sorted(node.name for node in found.schedulers) == ["n0", "n1", "n2"]
         assert [(node.name, node.failure) for node in found.holders] == [("n0", "")]
         assert found.failed_export is None
@@ -83,7 +83,7 @@ def test_diagnose_reports_offline_holder_until_export_succeeds() -> None:
         await world.kill("n0")
         with pytest.raises(GossipcacheError) as caught:
             await world.run_on_node("n1", lambda node: node.export(make_export_request("k", "out")))
-        found = await world.node("n1").services.inspector.diagnose_availability(query("k"))
+        found = await world.node("n1").services.diagnoser.diagnose_availability(query("k"))
         (holder,) = found.holders
         assert holder.name == "n0"
         assert "offline" in holder.failure
@@ -94,7 +94,7 @@ def test_diagnose_reports_offline_holder_until_export_succeeds() -> None:
         world.machines["n1"].write_user_file("out", b"")
         request_again = make_export_request("k", "out", overwrite=True)
         await world.run_on_node("n1", lambda node: node.export(request_again))
-        found = await world.node("n1").services.inspector.diagnose_availability(query("k"))
+        found = await world.node("n1").services.diagnoser.diagnose_availability(query("k"))
         assert found.failed_export is None
         assert sorted(node.name for node in found.holders) == ["n0", "n1"]
 
@@ -112,7 +112,7 @@ def test_diagnose_reports_read_timeout_as_failed_export() -> None:
 
         with pytest.raises(TimedOut) as caught:
             await world.run_on_node("n1", read_slowly)
-        found = await world.node("n1").services.inspector.diagnose_availability(query("k"))
+        found = await world.node("n1").services.diagnoser.diagnose_availability(query("k"))
         assert found.failed_export is not None
         assert found.failed_export.message == caught.value.message
 
@@ -137,7 +137,7 @@ def test_probe_of_members_outlasts_a_short_stall(pause_s, is_reachable):
         await FaultInjector(world).inject(Pause(node="n1", for_s=pause_s))
         started_at = trio.current_time()
         probe = await world.run_on_node(
-            "n0", lambda node: node.services.inspector.probe_members([holder])
+            "n0", lambda node: node.services.member_prober.probe_members([holder])
         )
         assert (holder not in probe.unreachable) == is_reachable
         assert trio.current_time() - started_at < 3.5

@@ -7,11 +7,7 @@ from gossipcache.model.results import EntryVersion
 from gossipcache.protocol.messages.records import ReadRecordsRequest
 from sim.cluster.cluster import SimCluster
 from sim.storage.inodes import DiskTiming
-from tests.node.harness import (
-    query,
-    record_requests,
-    run_in_cluster,
-)
+from tests.node.harness import query, record_requests, run_in_cluster
 from tests.node.helpers import import_latest, make_content
 
 MAX_NOTIFY_DELAY_S = 0.1
@@ -24,7 +20,7 @@ async def wait_for_version(
     """Wait for a version newer than `after`. Return None on timeout."""
     found = await world.run_on_node(
         name,
-        lambda node: node.services.inspector.wait_for_version(
+        lambda node: node.services.version_watcher.wait_for_version(
             query("latest"), after, timeout_s=timeout_s
         ),
     )

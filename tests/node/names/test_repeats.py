@@ -50,7 +50,7 @@ async def wait_for_change(
     """Wait as `follow` does once it has handled `seen`. Return None on timeout."""
     found = await world.run_on_node(
         machine,
-        lambda node: node.services.inspector.wait_for_version(
+        lambda node: node.services.version_watcher.wait_for_version(
             query("latest"), seen.version, seen.digest, SETTLE_S
         ),
     )
