@@ -159,7 +159,7 @@ async def _prune_checkouts_periodically(home: Home, node: Node) -> None:
             checkouts = CheckoutCache(path)
             found = await trio.to_thread.run_sync(checkouts.scan, abandon_on_cancel=True)
             if found:
-                store = await node.services.maintenance.look_up(list_task_ids(found))
+                store = await node.services.store_lister.look_up(list_task_ids(found))
                 await trio.to_thread.run_sync(checkouts.prune, found, store, abandon_on_cancel=True)
 
 

@@ -180,6 +180,6 @@ async def _expect_copy_dropped(cluster: SimCluster, name: str) -> None:
     node = cluster.node(name)
     await cluster.expect_eventually(
         f"{name} dropped its copy",
-        lambda: not any(task.name == CID for task in node.services.maintenance.list_tasks()),
+        lambda: not any(task.name == CID for task in node.services.store_lister.list_tasks()),
         within_s=30.0,
     )

@@ -190,7 +190,7 @@ async def importer_death(ctx: ScenarioContext) -> None:
     await ctx.faults.inject(Restart(node=victim))
     await cluster.wait_converged(ctx.nodes)
     await final_checks.check_store(cluster, victim)
-    if any(not task.complete for task in cluster.node(victim).services.maintenance.list_tasks()):
+    if any(not task.complete for task in cluster.node(victim).services.store_lister.list_tasks()):
         cluster.report_violation(f"{victim} lists an incomplete task")
     await cluster.import_content(victim, CID, LARGE_FILE_BYTES)
     await _check_stat_and_export(cluster, other, LARGE_FILE_BYTES)

@@ -109,7 +109,7 @@ async def stream_import_interrupted(ctx: ScenarioContext) -> None:
     await ctx.faults.inject(Restart(node="n1"))
     await cluster.wait_converged(ctx.nodes)
     await final_checks.check_store(cluster, "n1")
-    if any(not task.complete for task in cluster.node("n1").services.maintenance.list_tasks()):
+    if any(not task.complete for task in cluster.node("n1").services.store_lister.list_tasks()):
         cluster.report_violation("n1 lists an incomplete task")
     await _import_stream(cluster)
     final_checks.check_no_duplicate_fetch(cluster, await cluster.export("n2", CID), STREAM_BYTES)

@@ -70,7 +70,7 @@ async def rotten_only_copy(ctx: ScenarioContext) -> None:
     with suppress(IntegrityError):
         await cluster.stat("n2", CID)
         cluster.report_violation("a copy that has proved corrupt is still complete")
-    (entry,) = cluster.node("n0").services.maintenance.list_tasks()
+    (entry,) = cluster.node("n0").services.store_lister.list_tasks()
     if entry.pieces_present != entry.pieces - 1:
         cluster.report_violation(f"{entry.pieces_present} of {entry.pieces} pieces were kept")
     await cluster.delete("n0", CID)
@@ -321,7 +321,7 @@ async def quota_keeps_last_copy(ctx: ScenarioContext) -> None:
     node = cluster.node(full)
     await cluster.expect_eventually(
         "the spare copy is evicted",
-        lambda: len(node.services.maintenance.list_tasks()) <= 2,
+        lambda: len(node.services.store_lister.list_tasks()) <= 2,
         within_s=30.0,
     )
     await trio.sleep(20.0)

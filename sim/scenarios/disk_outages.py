@@ -7,7 +7,7 @@ from pathlib import PurePath
 import trio
 
 from gossipcache.errors import GossipcacheError
-from gossipcache.node.commands.maintenance import SCRUB_AGE_S
+from gossipcache.node.commands.scrub import SCRUB_AGE_S
 from sim.cluster.cluster import HOME, PIECE_BYTES, SimCluster
 from sim.cluster.error_log import error_message
 from sim.cluster.oracle import Tree
@@ -104,7 +104,7 @@ async def _verify_in_outage(ctx: ScenarioContext, outage: DiskOutage) -> float:
     started_at = await ctx.faults.inject(outage)
     with suppress(GossipcacheError, OSError):  # It may fail, but it may not condemn.
         result = await ctx.cluster.run_on_node(
-            HOLDER, lambda node: node.services.maintenance.verify(None)
+            HOLDER, lambda node: node.services.verifier.verify(None)
         )
         for entry in result.rotten:
             ctx.cluster.report_violation(f"`verify` calls the intact {entry.name!r} corrupt")

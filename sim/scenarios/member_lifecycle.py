@@ -192,7 +192,7 @@ async def alternating_reboots(ctx: ScenarioContext) -> None:
         tasks = (
             task
             for name in ("n0", "n1")
-            for task in cluster.node(name).services.maintenance.list_tasks()
+            for task in cluster.node(name).services.store_lister.list_tasks()
         )
         return sum(task.complete for task in tasks) == 4
 
@@ -209,7 +209,7 @@ async def _reboot_all_machines(
     await trio.sleep(MIN_WRITE_INTERVAL_S + 1.0)
 
     def count_copies() -> int:
-        return sum(len(cluster.node(name).services.maintenance.list_tasks()) for name in names)
+        return sum(len(cluster.node(name).services.store_lister.list_tasks()) for name in names)
 
     async def reboot(name: str) -> None:
         await rng.choice(shutdowns)(name)

@@ -103,7 +103,7 @@ async def _monitor_unpublished_tasks_hidden(cluster: SimCluster, name: str) -> N
     """Check continuously that a node lists no task whose record is unpublished."""
     node = cluster.node(name)
     while True:
-        for task in node.services.maintenance.list_tasks():
+        for task in node.services.store_lister.list_tasks():
             references = node.services.store.catalog.get_references(
                 derive_task_id(task.name, task.tag)
             )

@@ -40,7 +40,7 @@ def test_verify_exit_code_prefers_corruption_to_read_error(
     corrupt = CorruptTask("bad", "v1", "00", (1, 2), False)
     for found, code in (((), 9), ((corrupt,), 6)):
         verify = AsyncMock(return_value=VerifyResult(2, found, (unchecked,)))
-        monkeypatch.setattr(daemon.node.services.maintenance, "verify", verify)
+        monkeypatch.setattr(daemon.node.services.verifier, "verify", verify)
         result = run("verify")
         assert result.code == code
         assert unchecked.cause in result.out

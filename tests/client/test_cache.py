@@ -670,8 +670,8 @@ def test_listings_hide_internal_tasks_and_index_members(
     (visible,) = cache.list(local=True)
     internal = replace(visible, name=f"{INTERNAL_PREFIX}upload")
     member = replace(visible, name="member", retention="indexed")
-    maintenance = daemon.node.services.maintenance
-    monkeypatch.setattr(maintenance, "list_tasks", lambda _prefix: (internal, member, visible))
+    store_lister = daemon.node.services.store_lister
+    monkeypatch.setattr(store_lister, "list_tasks", lambda _prefix: (internal, member, visible))
     assert cache.list(local=True) == (visible,)
 
 

@@ -65,7 +65,9 @@ async def delete_local(world: SimCluster, machine: str, cid: str) -> bool:
 def list_complete(world: SimCluster, machine: str) -> list[str]:
     """Return the names whose current content is complete on a machine."""
     return [
-        task.name for task in world.node(machine).services.maintenance.list_tasks() if task.complete
+        task.name
+        for task in world.node(machine).services.store_lister.list_tasks()
+        if task.complete
     ]
 
 

@@ -195,7 +195,7 @@ def test_local_files_are_published_when_node_joins_with_wrong_clock(
         await trio.sleep(30)
 
         (conflict,) = [
-            task for task in world.node(machine.name).services.maintenance.list_tasks() if task.tag
+            task for task in world.node(machine.name).services.store_lister.list_tasks() if task.tag
         ]
         assert conflict.name == "taken"
         for task in (TaskQuery("free"), TaskQuery("taken", conflict.tag)):

@@ -67,7 +67,7 @@ def test_running_download_completes_when_disk_fills_up() -> None:
                 "n1", lambda node: node.export(make_export_request("report", "out", link=True))
             )
         assert read(world, "n1", "out") == world.expected_contents["report", ""]
-        assert world.node("n1").services.maintenance.list_tasks()[0].complete
+        assert world.node("n1").services.store_lister.list_tasks()[0].complete
 
     run_in_cluster(test, transfer=TransferConfig(leaf_size_bytes=PIECE_BYTES, upload_rate=RATE))
 
@@ -100,19 +100,21 @@ def test_standalone_node_starts_and_deletes_on_full_disk() -> None:
         await world.stop("n0")
         fill_disk(world, "n0")
         await world.start("n0")
-        assert [task.name for task in world.node("n0").services.maintenance.list_tasks()] == [
+        assert [task.name for task in world.node("n0").services.store_lister.list_tasks()] == [
             "old",
             "older",
         ]
         assert (await world.stat("n0", "old")).holders
         await world.delete("n0", "old")
         await world.delete("n0", "older", local=True, force=True)
-        assert world.node("n0").services.maintenance.list_tasks() == ()
+        assert world.node("n0").services.store_lister.list_tasks() == ()
         assert world.machines["n0"].disk.free_bytes(DATA_DIR) > SIZE
         await world.import_content("n0", "new", SIZE)
         await world.kill("n0")
         await world.start("n0")
-        assert [task.name for task in world.node("n0").services.maintenance.list_tasks()] == ["new"]
+        assert [task.name for task in world.node("n0").services.store_lister.list_tasks()] == [
+            "new"
+        ]
 
     run_in_cluster(test, nodes=1)
 
@@ -156,7 +158,7 @@ def test_small_export_bypasses_full_store() -> None:
         for outcome in (await world.export_many(name, cids)).values():
             assert isinstance(outcome, ExportResult)
             assert outcome.warnings == (NOT_CACHED_WARNING,)
-        assert world.node(name).services.maintenance.list_tasks() == ()
+        assert world.node(name).services.store_lister.list_tasks() == ()
 
     run_in_cluster(test)
 
@@ -174,7 +176,7 @@ def test_large_export_bypasses_full_store(options: Options) -> None:
         assert done.warnings == (NOT_CACHED_WARNING,)
         assert count_bytes_by_source(done) == {node_id(world, "n0"): SIZE}
         assert list_outputs(world, name) == ["out"]
-        assert world.node(name).services.maintenance.list_tasks() == ()
+        assert world.node(name).services.store_lister.list_tasks() == ()
         assert [holder.name for holder in (await world.stat("n0", "report")).holders] == ["n0"]
 
     run_in_cluster(test)
@@ -269,7 +271,7 @@ def test_node_serves_and_restarts_on_read_only_disk() -> None:
         await world.kill("n1")
         await world.start("n1")
         await world.wait_converged(3)
-        assert [task.name for task in world.node("n1").services.maintenance.list_tasks()] == [
+        assert [task.name for task in world.node("n1").services.store_lister.list_tasks()] == [
             "report"
         ]
         await world.export("n2", "report")
@@ -346,7 +348,7 @@ def test_unsynced_copy_does_not_count_for_last_copy_check() -> None:
         defects = world.machines["n1"].disk.medium.defects
         defects.append(Defect(sync_delay_s=10.0))
         await world.export("n1", "report")
-        assert world.node("n1").services.maintenance.list_tasks()[0].complete
+        assert world.node("n1").services.store_lister.list_tasks()[0].complete
         await assert_delete_waits_for_durable_copy(world, defects, within_s=60.0)
 
     run_in_cluster(test)

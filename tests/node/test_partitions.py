@@ -165,7 +165,7 @@ def test_pin_stays_with_name_when_its_version_becomes_conflict_copy() -> None:
         )
         stored = [
             (task.size, task.complete, task.pinned)
-            for task in world.node("n2").services.maintenance.list_tasks()
+            for task in world.node("n2").services.store_lister.list_tasks()
         ]
         assert stored == [(len(b"release"), True, True), (len(b"laptop"), True, False)]
 

@@ -5,7 +5,7 @@ import trio
 
 from gossipcache.errors import NotPermitted
 from gossipcache.model.results import VerifyResult
-from gossipcache.node.commands.maintenance import RETRY_BACKOFF
+from gossipcache.node.commands.cleanup import RETRY_BACKOFF
 from gossipcache.requests import PinRequest
 from gossipcache.transfer.store.verifier import MAX_READ_ATTEMPTS
 from sim.cluster.cluster import HOME
@@ -46,7 +46,7 @@ def clear_bad_sectors(world: SimCluster, machine: str) -> None:
 
 
 async def verify(world: SimCluster, machine: str) -> VerifyResult:
-    return await world.run_on_node(machine, lambda node: node.services.maintenance.verify(None))
+    return await world.run_on_node(machine, lambda node: node.services.verifier.verify(None))
 
 
 @pytest.mark.parametrize("machine", ["n0", "n1"], ids=["importer", "reader"])

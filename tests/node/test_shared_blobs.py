@@ -41,7 +41,7 @@ def test_equal_content_is_stored_once(size: int) -> None:
             (blob,) = list(store.catalog.iter_blobs())
             assert store.catalog.used_bytes == blob.disk_bytes
             assert len(set(store.files.list_numbers())) == 1
-            assert len(world.node(name).services.maintenance.list_tasks()) == 2
+            assert len(world.node(name).services.store_lister.list_tasks()) == 2
         assert world.sum_metric("piece_received_bytes") <= size
 
     run_in_cluster(test)
@@ -131,7 +131,7 @@ def test_stalled_download_finishes_when_import_completes_its_blob(is_started: bo
             nursery.start_soon(import_later)
             with trio.fail_after(3):
                 assert await world.run_on_node("n1", read) == DATA
-        assert [task.complete for task in world.node("n1").services.maintenance.list_tasks()] == [
+        assert [task.complete for task in world.node("n1").services.store_lister.list_tasks()] == [
             True,
             True,
         ]

@@ -289,7 +289,7 @@ async def try_to_delete(cluster: AttackScenario, attacker: SimMachine) -> None:
                     cluster, attacker, honest, is_replay=is_replay, **change
                 )
             await cluster.request(attacker.name, honest, notice, ReconcileResponse)
-    held = cluster.world.node("n0").services.maintenance.list_tasks()
+    held = cluster.world.node("n0").services.store_lister.list_tasks()
     assert [task.name for task in held] == [CID]
 
 

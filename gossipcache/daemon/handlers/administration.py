@@ -49,9 +49,7 @@ async def get_usage(call: ApiCall, request: requests.UsageRequest) -> results.Di
     home = call.home
     checkout_roots: list[PurePath] = [home.checkouts_path, home.checkouts_link_path]
     prefix = None if request.summary else request.prefix
-    return await call.node.services.maintenance.measure_usage(
-        home.path.resolve(), checkout_roots, prefix
-    )
+    return await call.node.services.usage.measure_usage(home.path.resolve(), checkout_roots, prefix)
 
 
 async def drain_node(call: ApiCall, request: requests.DrainRequest) -> None:

@@ -22,7 +22,7 @@ _ROUTES: tuple[tuple[type[Request[Any]], Callable[[ApiCall, Any], object]], ...]
     ),
     requests.UsageRequest.handled_by(administration.get_usage),
     requests.VerifyRequest.handled_by(
-        lambda call, request: call.node.services.maintenance.verify(request.task)
+        lambda call, request: call.node.services.verifier.verify(request.task)
     ),
     requests.DrainRequest.handled_by(administration.drain_node),
     requests.StopRequest.handled_by(administration.stop_node),
@@ -75,7 +75,7 @@ _ROUTES: tuple[tuple[type[Request[Any]], Callable[[ApiCall, Any], object]], ...]
         lambda call, request: call.node.services.mirrored.list_upstreams(request.prefix)
     ),
     requests.LookupRequest.handled_by(
-        lambda call, request: call.node.services.maintenance.look_up(request.entry_ids)
+        lambda call, request: call.node.services.store_lister.look_up(request.entry_ids)
     ),
     requests.ProbeRequest.handled_by(
         lambda call, request: call.node.services.member_prober.probe_members(request.nodes)

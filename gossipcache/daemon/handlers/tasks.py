@@ -29,10 +29,10 @@ async def list_tasks(call: ApiCall, request: requests.ListRequest) -> Any:
     if request.all:
         return await call.node.list_entries(request)
     # Decoding every manifest of a large store would stall the event loop for seconds.
-    maintenance = call.node.services.maintenance
-    stored = await trio.to_thread.run_sync(maintenance.list_tasks, request.prefix)
+    store_lister = call.node.services.store_lister
+    stored = await trio.to_thread.run_sync(store_lister.list_tasks, request.prefix)
     listed = [task for task in stored if is_listed(task.name, task.retention)]
-    return {"entries": await maintenance.add_shards(listed)}
+    return {"entries": await store_lister.add_shards(listed)}
 
 
 async def stat_task(call: ApiCall, request: requests.StatRequest) -> results.StatResult:

@@ -136,7 +136,7 @@ def _check_conflict_copies(cluster: SimCluster) -> None:
     has_new_epoch = any(node.services.records.epoch_counter > 1 for node in nodes)
     if has_new_epoch or not all(_has_kept_data(cluster, name) for name in cluster.machines):
         return
-    tasks = [task for node in nodes for task in node.services.maintenance.list_tasks()]
+    tasks = [task for node in nodes for task in node.services.store_lister.list_tasks()]
     for cid in sorted({task.name for task in tasks if task.tag.startswith(CONFLICT_TAG_PREFIX)}):
         mutations = cluster.oracle.model.histories[cid, ""].mutations
         if all(item.is_acknowledged and not item.is_provisional for item in mutations):

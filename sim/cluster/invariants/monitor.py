@@ -173,7 +173,7 @@ def _check_deleted_tasks_absent(cluster: SimCluster) -> None:
             continue  # The disk may have rejected the deletion. Schedulers will resend it.
         confirmed = [task for task, nodes in deleted.items() if name in nodes]
         shown = (
-            {(task.name, task.tag) for task in instance.node.services.maintenance.list_tasks()}
+            {(task.name, task.tag) for task in instance.node.services.store_lister.list_tasks()}
             if confirmed
             else ()
         )

@@ -141,5 +141,5 @@ def _is_stored_anywhere(cluster: SimCluster, cid: str) -> bool:
     return any(
         (task.name, task.tag) == (cid, "")
         for name in cluster.running_names()
-        for task in cluster.node(name).services.maintenance.list_tasks()
+        for task in cluster.node(name).services.store_lister.list_tasks()
     )

@@ -54,7 +54,7 @@ class FaultPicker:
         running = self._eligible_nodes()
         targeted = [name for name in running if name in self._targeted]
         busy = [
-            name for name in running if self._cluster.node(name).services.maintenance.list_tasks()
+            name for name in running if self._cluster.node(name).services.store_lister.list_tasks()
         ]
         if targeted and self._rng.random() < self._repeat_probability:
             running = targeted

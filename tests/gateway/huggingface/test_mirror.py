@@ -432,7 +432,7 @@ def test_mirror_keeps_only_copy_of_build_result_when_store_is_full(
         store.quota.limit_bytes = store.catalog.used_bytes + size // 2
         response = await scenario.request(PEER, f"/lab/model/resolve/{COMMIT}/model.bin")
         assert sha256(result) in [
-            task.name for task in world.node(PEER).services.maintenance.list_tasks()
+            task.name for task in world.node(PEER).services.store_lister.list_tasks()
         ]
         assert (response.status, response.data) == (200, FILES["model.bin"])
 

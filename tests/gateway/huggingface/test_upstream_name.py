@@ -38,7 +38,7 @@ async def download_model(scenario: MirrorScenario, node: str) -> None:
 
 async def list_rows(scenario: MirrorScenario, node_name: str) -> list[UsageRow]:
     async def measure(node: SimNode) -> list[UsageRow]:
-        usage = await node.services.maintenance.measure_usage(node.config.home, [])
+        usage = await node.services.usage.measure_usage(node.config.home, [])
         return [row for row in usage.rows if row.reason == "mirrored"]
 
     return await scenario.cluster.world.run_on_node(node_name, measure)

@@ -49,7 +49,7 @@ def list_holders(world: SimCluster, cid: str) -> list[str]:
         for name in world.running_names()
         if any(
             task.name == cid and task.complete
-            for task in world.node(name).services.maintenance.list_tasks()
+            for task in world.node(name).services.store_lister.list_tasks()
         )
     ]
 

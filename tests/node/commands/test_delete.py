@@ -56,7 +56,7 @@ def test_delete_removes_copies_from_all_live_holders() -> None:
         dropped = {world.name_of(copy.node): copy.dropped for copy in deleted.copies}
         assert dropped == {"n0": True, "n1": True}
         for name in world.running_names():
-            assert world.node(name).services.maintenance.list_tasks() == ()
+            assert world.node(name).services.store_lister.list_tasks() == ()
             with pytest.raises(EntryNotFound, match="deleted"):
                 await world.stat(name, "report")
 
@@ -152,7 +152,7 @@ def test_offline_holder_removes_copy_after_restart() -> None:
         await world.start("n3")
         await world.expect_eventually(
             "the copy is dropped",
-            lambda: not world.node("n3").services.maintenance.list_tasks(),
+            lambda: not world.node("n3").services.store_lister.list_tasks(),
             within_s=60,
         )
 
@@ -246,10 +246,10 @@ def test_restarted_holder_checks_record_before_exporting() -> None:
         await world.wait_converged(3)
         await world.delete("n1", "report")
         await world.start("n3")
-        assert world.node("n3").services.maintenance.list_tasks(), "it cannot know yet"
+        assert world.node("n3").services.store_lister.list_tasks(), "it cannot know yet"
         with pytest.raises(EntryNotFound, match="deleted"):
             await world.export("n3", "report")
-        assert not world.node("n3").services.maintenance.list_tasks()
+        assert not world.node("n3").services.store_lister.list_tasks()
 
     run_in_cluster(test, nodes=4)
 
@@ -279,7 +279,7 @@ def test_local_delete_succeeds_when_linked_output_was_modified() -> None:
         await world.run_on_node(
             "n1", lambda node: node.delete(make_delete_request("report", local=True))
         )
-        assert not world.node("n1").services.maintenance.list_tasks()
+        assert not world.node("n1").services.store_lister.list_tasks()
 
     run_in_cluster(test)
 
@@ -342,7 +342,7 @@ def test_deletion_survives_rollback_of_all_record_replicas() -> None:
         for name in world.running_names():
             with pytest.raises(EntryNotFound, match="deleted"):
                 await world.stat(name, "report")
-            assert world.node(name).services.maintenance.list_tasks() == ()
+            assert world.node(name).services.store_lister.list_tasks() == ()
 
     run_in_cluster(test, nodes=4)
 

@@ -80,7 +80,7 @@ def test_delete_many_reads_writes_and_syncs_once():
         assert len(reads) <= 2  # The reconciler reads them again afterwards.
         assert (len(writes), syncs.call_count) == (1, 1)
         assert sorted(audited) == sorted(NAMES)
-        assert services.maintenance.list_tasks() == ()
+        assert services.store_lister.list_tasks() == ()
 
     run_in_cluster(test)
 
@@ -146,7 +146,7 @@ def test_delete_many_deletes_nothing_when_quorum_is_lost():
         await trio.sleep(60.0)
         outcomes = await delete_many(world, "n0", requests)
         assert list(map(type, outcomes)) == [QuorumLost] * 2
-        assert len(world.node("n0").services.maintenance.list_tasks()) == 2
+        assert len(world.node("n0").services.store_lister.list_tasks()) == 2
 
     run_in_cluster(test)
 

@@ -37,7 +37,7 @@ def list_holders(world: SimCluster, cid: str) -> list[str]:
         for name in world.running_names()
         if any(
             task.name == cid and task.complete
-            for task in world.node(name).services.maintenance.list_tasks()
+            for task in world.node(name).services.store_lister.list_tasks()
         )
     ]
 
@@ -181,7 +181,7 @@ def test_drain_picks_another_target_when_first_one_dies() -> None:
             (target,) = [
                 name
                 for name in ("n1", "n2", "n3")
-                if world.node(name).services.maintenance.list_tasks()
+                if world.node(name).services.store_lister.list_tasks()
             ]
             await world.kill(target)
 

@@ -117,7 +117,7 @@ def test_import_of_different_content_raises_conflict() -> None:
             await world.run_on_node(
                 "n1", lambda node: node.import_file(make_import_request(path, "report"))
             )
-        assert world.node("n1").services.maintenance.list_tasks() == ()
+        assert world.node("n1").services.store_lister.list_tasks() == ()
         assert (await world.stat("n1", "report")).digest == first.digest
 
     run_in_cluster(test)
@@ -182,7 +182,7 @@ def test_import_is_atomic_when_node_is_killed(killed_after_s: float) -> None:
             await world.kill("n0")
         await world.start("n0")
         await wait_for_recovery(world, "n0")
-        if world.node("n0").services.maintenance.list_tasks():
+        if world.node("n0").services.store_lister.list_tasks():
             await world.export("n1", "report")
         else:
             with pytest.raises(EntryNotFound):
@@ -199,7 +199,7 @@ def test_import_is_atomic_when_cancelled(after_s: float) -> None:
         with trio.move_on_after(after_s):
             await world.import_content("n0", "report", PIECE_BYTES)
         await wait_for_recovery(world, "n0")
-        if world.node("n0").services.maintenance.list_tasks():
+        if world.node("n0").services.store_lister.list_tasks():
             await world.export("n1", "report")
         else:
             await world.import_content("n0", "report", PIECE_BYTES)
@@ -333,7 +333,7 @@ def test_interrupted_import_is_recovered_when_sidecar_is_corrupt(
             with pytest.raises((IntegrityError, NodeUnreachable)):
                 await _export_key(world, "n0")
             assert not any(
-                task.complete for task in world.node("n1").services.maintenance.list_tasks()
+                task.complete for task in world.node("n1").services.store_lister.list_tasks()
             )
         else:
             assert await _export_key(world, "n0") == OURS
@@ -485,9 +485,9 @@ def test_reimport_can_pin_but_never_unpins() -> None:
     async def test(world: SimCluster) -> None:
         for pin, is_pinned in ((False, False), (True, True), (False, True)):
             await _import_key(world, "n0", OURS, pin=pin)
-            assert [task.pinned for task in world.node("n0").services.maintenance.list_tasks()] == [
-                is_pinned
-            ]
+            assert [
+                task.pinned for task in world.node("n0").services.store_lister.list_tasks()
+            ] == [is_pinned]
 
     run_in_cluster(test)
 
@@ -535,7 +535,7 @@ def test_ttl_extension_reaches_other_holders() -> None:
         await _import_key(world, "n0", OURS, ttl_s=20)
         second = await _import_key(world, "n1", OURS, ttl_s=100)
         await trio.sleep(HEARTBEAT_INTERVAL_S + 1)  # The next heartbeat brings the notice.
-        (task,) = world.node("n0").services.maintenance.list_tasks()
+        (task,) = world.node("n0").services.store_lister.list_tasks()
         assert task.expires_at == second.expires_at
 
     run_in_cluster(test)
@@ -566,7 +566,7 @@ def test_reimport_raises_copy_count(again_on: str) -> None:
 
         def copies() -> int:
             return sum(
-                bool(world.node(name).services.maintenance.list_tasks())
+                bool(world.node(name).services.store_lister.list_tasks())
                 for name in world.running_names()
             )
 

@@ -38,7 +38,7 @@ def test_list_tasks_is_sorted_by_name() -> None:
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "b", SIZE)
         await world.import_content("n0", "a", SIZE, pin=True)
-        listed = world.node("n0").services.maintenance.list_tasks()
+        listed = world.node("n0").services.store_lister.list_tasks()
         assert [(task.name, task.complete, task.pinned) for task in listed] == [
             ("a", True, True),
             ("b", True, False),
@@ -57,11 +57,11 @@ def test_gc_removes_idle_tasks_except_pinned_and_last_copies() -> None:
         await world.delete("n1", "only", local=True)
         await trio.sleep(20.0)
         would = await world.node("n0").services.sweeper.sweep_and_collect_garbage(dry_run=True)
-        assert len(world.node("n0").services.maintenance.list_tasks()) == 3
+        assert len(world.node("n0").services.store_lister.list_tasks()) == 3
         done = await world.node("n0").services.sweeper.sweep_and_collect_garbage(dry_run=False)
         assert would.removed == done.removed
         assert (len(done.removed), done.kept_last_copies) == (1, 1)
-        assert [task.name for task in world.node("n0").services.maintenance.list_tasks()] == [
+        assert [task.name for task in world.node("n0").services.store_lister.list_tasks()] == [
             "only",
             "pinned",
         ]
@@ -104,7 +104,7 @@ def test_gc_removes_expired_last_copy() -> None:
         with pytest.raises(EntryNotFound):
             await world.stat("n1", "report")
         await world.node("n0").services.sweeper.sweep_and_collect_garbage(dry_run=False)
-        assert world.node("n0").services.maintenance.list_tasks() == ()
+        assert world.node("n0").services.store_lister.list_tasks() == ()
 
     run_in_cluster(test)
 
@@ -116,14 +116,14 @@ def test_verify_repairs_corrupt_piece() -> None:
         await world.export("n1", "report")
         flip_bit(world, "n1", "report", PIECE_BYTES + 5)
         found = await world.run_on_node(
-            "n1", lambda node: node.services.maintenance.verify(query("report"))
+            "n1", lambda node: node.services.verifier.verify(query("report"))
         )
         assert [(one.name, one.bad, one.repaired) for one in found.rotten] == [
             ("report", (1,), True)
         ]
         assert list_complete(world, "n1") == ["report"]
         assert (
-            await world.run_on_node("n1", lambda node: node.services.maintenance.verify(None))
+            await world.run_on_node("n1", lambda node: node.services.verifier.verify(None))
         ).rotten == ()
 
     run_in_cluster(test)
@@ -134,7 +134,7 @@ def test_verify_reports_each_tag_separately() -> None:
         for piece, tag in enumerate(("v1", "v2")):
             await world.import_content("n0", "report", SIZE, tag=tag)
             flip_bit(world, "n0", "report", piece * PIECE_BYTES + 5, tag)
-        found = await world.run_on_node("n0", lambda node: node.services.maintenance.verify(None))
+        found = await world.run_on_node("n0", lambda node: node.services.verifier.verify(None))
         assert [(one.name, one.tag, one.bad, one.repaired) for one in found.rotten] == [
             ("report", "v1", (0,), False),
             ("report", "v2", (1,), False),
@@ -154,7 +154,7 @@ def test_verify_repairs_when_corruption_cannot_be_recorded() -> None:
         for cid in ("a", "b"):
             flip_bit(world, "n1", cid, PIECE_BYTES + 5)
         disk.fail_next("write", errno.ENOSPC, count=2)  # The journal has a reserve.
-        found = await world.run_on_node("n1", lambda node: node.services.maintenance.verify(None))
+        found = await world.run_on_node("n1", lambda node: node.services.verifier.verify(None))
         assert (found.checked, found.unchecked) == (2, ())
         assert {one.name: one.bad for one in found.rotten if one.repaired} == {"a": (1,), "b": (1,)}
 
@@ -170,9 +170,7 @@ def test_verify_continues_when_one_task_cannot_be_checked() -> None:
         with patch.object(
             store.verifier, "verify", side_effect=[OSError(errno.ENOSPC, "full"), ()]
         ):
-            found = await world.run_on_node(
-                "n0", lambda node: node.services.maintenance.verify(None)
-            )
+            found = await world.run_on_node("n0", lambda node: node.services.verifier.verify(None))
         assert [(one.name, one.code) for one in found.unchecked] == [("a", "no_space")]
         assert found.checked == 1
 
@@ -192,10 +190,10 @@ def test_repair_succeeds_on_retry_after_write_error() -> None:
         disk.fail_next("write", errno.EIO, count=1000)
         for is_repaired in (False, True):
             (task,) = (
-                await world.run_on_node("n1", lambda node: node.services.maintenance.verify(None))
+                await world.run_on_node("n1", lambda node: node.services.verifier.verify(None))
             ).rotten
             assert (
-                task.repaired == node.services.maintenance.list_tasks()[0].complete == is_repaired
+                task.repaired == node.services.store_lister.list_tasks()[0].complete == is_repaired
             )
             disk.medium.defects.clear()
 
@@ -238,7 +236,7 @@ def test_look_up_reports_deletion_when_issued_on_another_node() -> None:
         await world.delete("n0", "deleted")
         task_ids = [derive_task_id(cid, "").hex() for cid in ("kept", "deleted", "elsewhere")]
         found = await world.run_on_node(
-            "n1", lambda node: node.services.maintenance.look_up(task_ids)
+            "n1", lambda node: node.services.store_lister.look_up(task_ids)
         )
         assert (found.digests, found.deleted) == ({task_ids[0]: kept.digest}, (task_ids[1],))
 
@@ -266,7 +264,7 @@ def test_verify_checks_only_given_name() -> None:
         for cid in ("intact", "corrupt"):
             await world.import_content("n0", cid, SIZE)
         flip_bit(world, "n0", "corrupt", 0)
-        result = await world.node("n0").services.maintenance.verify(query("intact"))
+        result = await world.node("n0").services.verifier.verify(query("intact"))
         assert (result.checked, result.rotten) == (1, ())
 
     run_in_cluster(test, nodes=1)

@@ -22,11 +22,7 @@ from tests.node.harness import (
     read,
     run_in_cluster,
 )
-from tests.node.helpers import (
-    flip_bit,
-    get_current,
-    list_complete,
-)
+from tests.node.helpers import flip_bit, get_current, list_complete
 
 SIZE = 4 * PIECE_BYTES
 
@@ -38,8 +34,8 @@ SIZE = 4 * PIECE_BYTES
 def test_background_scrub_repairs_corruption(
     is_readable: bool, bad: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossipcache.node.commands.maintenance.SCRUB_AGE_S", 100.0)
-    monkeypatch.setattr("gossipcache.node.commands.maintenance.SCRUB_SCAN_INTERVAL_S", 10.0)
+    monkeypatch.setattr("gossipcache.node.commands.scrub.SCRUB_AGE_S", 100.0)
+    monkeypatch.setattr("gossipcache.node.commands.scrub.SCRUB_SCAN_INTERVAL_S", 10.0)
 
     async def test(world: SimCluster) -> None:
         await world.import_content("n0", "report", SIZE)
@@ -52,7 +48,7 @@ def test_background_scrub_repairs_corruption(
         await trio.sleep(150.0)
         assert node.metrics.value("pieces_corrupt") == bad
         assert (
-            await world.run_on_node("n1", lambda node: node.services.maintenance.verify(None))
+            await world.run_on_node("n1", lambda node: node.services.verifier.verify(None))
         ).rotten == ()
 
     run_in_cluster(test, store=StoreConfig(gc_interval_s=10.0))
@@ -64,9 +60,9 @@ def test_verify_ignores_missing_pieces_of_partial_download() -> None:
         await world.import_content("n0", "report", 8 * SIZE)
         with pytest.raises(TimedOut):
             await world.export("n1", "report", timeout_s=2.0)
-        found = await world.run_on_node("n1", lambda node: node.services.maintenance.verify(None))
+        found = await world.run_on_node("n1", lambda node: node.services.verifier.verify(None))
         assert (found.checked, found.rotten) == (1, ())
-        (task,) = world.node("n1").services.maintenance.list_tasks()
+        (task,) = world.node("n1").services.store_lister.list_tasks()
         assert 0 < task.pieces_present < task.pieces
 
     slow = TransferConfig(leaf_size_bytes=PIECE_BYTES, upload_rate=SIZE)
@@ -79,7 +75,7 @@ def test_verify_reports_unrepairable_task_and_continues() -> None:
         for cid in ("report", "table"):
             await world.import_content("n0", cid, SIZE)
         flip_bit(world, "n0", "report", 5)
-        found = await world.run_on_node("n0", lambda node: node.services.maintenance.verify(None))
+        found = await world.run_on_node("n0", lambda node: node.services.verifier.verify(None))
         assert (found.checked, [bad.repaired for bad in found.rotten]) == (2, [False])
 
     run_in_cluster(test)
@@ -93,7 +89,7 @@ def test_verify_reports_task_as_lost_when_all_copies_are_corrupt() -> None:
         for _ in range(2):
             started = trio.current_time()
             (task,) = (
-                await world.run_on_node("n0", lambda node: node.services.maintenance.verify(None))
+                await world.run_on_node("n0", lambda node: node.services.verifier.verify(None))
             ).rotten
             assert (task.bad, task.repaired, task.lost) == ((0,), False, True)
             assert "'report'" in task.cause

@@ -55,7 +55,7 @@ def list_holders(world: SimCluster) -> list[str]:
     return [
         name
         for name in world.running_names()
-        if any(task.complete for task in world.node(name).services.maintenance.list_tasks())
+        if any(task.complete for task in world.node(name).services.store_lister.list_tasks())
     ]
 
 
@@ -238,7 +238,7 @@ def test_import_picks_another_target_when_first_one_dies() -> None:
             (target,) = [
                 name
                 for name in world.running_names()
-                if name != "n0" and world.node(name).services.maintenance.list_tasks()
+                if name != "n0" and world.node(name).services.store_lister.list_tasks()
             ]
             await world.kill(target)
         assert results[0].copies == count_holders(world) == 2
@@ -348,7 +348,7 @@ def test_batch_import_waits_for_copies_of_each_file() -> None:
         assert all(isinstance(one, ImportResult) and one.copies == 2 for one in results.values())
         assert (
             sum(
-                len(world.node(name).services.maintenance.list_tasks())
+                len(world.node(name).services.store_lister.list_tasks())
                 for name in world.running_names()
             )
             == 80
@@ -493,7 +493,7 @@ def test_slow_uploader_does_not_block_copies_from_others() -> None:
 
     def has_all_copies(world: SimCluster) -> bool:
         return all(
-            sum(task.complete for task in world.node(name).services.maintenance.list_tasks()) == 5
+            sum(task.complete for task in world.node(name).services.store_lister.list_tasks()) == 5
             for name in world.running_names()
         )
 
@@ -549,7 +549,7 @@ def test_eviction_preserves_requested_copy_count() -> None:
         (third,) = [name for name in world.running_names() if name not in ("n0", second)]
         await world.export(third, "report", sync=True)
         await world.import_content(second, "new", SIZE)
-        assert [task.name for task in world.node(second).services.maintenance.list_tasks()] == [
+        assert [task.name for task in world.node(second).services.store_lister.list_tasks()] == [
             "new"
         ]
         for name in ("n0", third):
@@ -597,7 +597,7 @@ def test_repair_restores_copies_concurrently() -> None:
 
         def copies() -> int:
             return sum(
-                len(world.node(name).services.maintenance.list_tasks())
+                len(world.node(name).services.store_lister.list_tasks())
                 for name in world.running_names()
             )
 

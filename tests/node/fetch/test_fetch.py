@@ -445,7 +445,7 @@ def test_download_evicts_only_for_segments_that_are_not_stored(free_pieces: int)
         store.quota.limit_bytes = store.catalog.used_bytes + free_pieces * PIECE_BYTES
         await import_directory(world, "v2", PARTS | CHANGED)
         assert await count_fetched_bytes(world, "v2", PARTS | CHANGED) <= 21 * PIECE_BYTES
-        kept = {task.name for task in world.node("n1").services.maintenance.list_tasks()}
+        kept = {task.name for task in world.node("n1").services.store_lister.list_tasks()}
         assert kept == {"v1", "v2"} | ({"spare"} if free_pieces > 20 else set())
 
     run_in_cluster(test, nodes=2)
@@ -461,7 +461,7 @@ def test_download_evicts_old_version_when_both_do_not_fit() -> None:
         store.quota.limit_bytes = store.catalog.used_bytes + 10 * PIECE_BYTES
         await import_directory(world, "v2", PARTS | CHANGED)
         await count_fetched_bytes(world, "v2", PARTS | CHANGED)
-        assert [task.name for task in world.node("n1").services.maintenance.list_tasks()] == ["v2"]
+        assert [task.name for task in world.node("n1").services.store_lister.list_tasks()] == ["v2"]
 
     run_in_cluster(test, nodes=2)
 

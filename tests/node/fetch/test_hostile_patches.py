@@ -117,7 +117,7 @@ async def check_export(world: SimCluster, within_s: float = 1.0) -> None:
     started = trio.current_time()
     await world.export(VICTIM, "model")
     assert trio.current_time() - started < within_s
-    assert [task.name for task in world.node(VICTIM).services.maintenance.list_tasks()].count(
+    assert [task.name for task in world.node(VICTIM).services.store_lister.list_tasks()].count(
         "model"
     ) == 1
 

@@ -647,7 +647,7 @@ def test_patch_counts_towards_quota_but_is_not_listed() -> None:
             assert get_used_bytes(world, name) >= 2 * SIZE + patch.size
             assert [
                 (task.name, task.size)
-                for task in world.node(name).services.maintenance.list_tasks()
+                for task in world.node(name).services.store_lister.list_tasks()
             ] == [("model", SIZE)]
             with pytest.raises(EntryNotFound):
                 await read_content(world, name, "model", blob_id=patch.blob_id.hex())

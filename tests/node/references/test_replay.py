@@ -180,7 +180,7 @@ def test_provisional_deletion_warns_when_disk_refuses_it() -> None:
             with patch("gossipcache.node.names.deleter.warn") as warn:
                 await world.delete("n0", "model")
             assert call(UNSAVED_DELETION_WARNING) in warn.mock_calls
-            assert world.node("n0").services.maintenance.list_tasks() == ()
+            assert world.node("n0").services.store_lister.list_tasks() == ()
             await trio.sleep(SETTLE_S)
         assert await read_all_tags(world, "n1") == {}
 

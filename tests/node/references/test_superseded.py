@@ -25,13 +25,7 @@ from tests.node.harness import (
     read_content,
     run_in_cluster,
 )
-from tests.node.helpers import (
-    export_content,
-    get_current,
-    import_latest,
-    list_states,
-    make_content,
-)
+from tests.node.helpers import export_content, get_current, import_latest, list_states, make_content
 
 SIZE = 3 * PIECE_BYTES
 GC_S = 75.0
@@ -70,7 +64,7 @@ async def continue_immediately(_: SimCluster) -> None:
 
 async def wait_for_gc(world: SimCluster) -> None:
     await trio.sleep(2 * GC_S)
-    assert not world.node("n1").services.maintenance.list_tasks()
+    assert not world.node("n1").services.store_lister.list_tasks()
 
 
 async def restart_after_gc(world: SimCluster) -> None:
@@ -215,7 +209,7 @@ def test_superseded_content_is_evicted_first(is_disk_full: bool) -> None:
             disk.medium.capacity_bytes += 3 * SIZE // 2 - disk.free_bytes(DATA_DIR)
         await world.import_content("n1", "mine", SIZE)
         assert list_states(world, "n1") == []
-        assert {task.name for task in world.node("n1").services.maintenance.list_tasks()} == {
+        assert {task.name for task in world.node("n1").services.store_lister.list_tasks()} == {
             "mine",
             "other",
         }
@@ -234,6 +228,6 @@ def test_import_succeeds_when_removing_superseded_content_fails_once() -> None:
         assert list_states(world, "n1") == ["previous"]
         world.machines["n1"].disk.medium.defects.append(Defect(failing_operation="remove", count=1))
         await world.import_content("n1", "new", SIZE)
-        assert "new" in [task.name for task in world.node("n1").services.maintenance.list_tasks()]
+        assert "new" in [task.name for task in world.node("n1").services.store_lister.list_tasks()]
 
     run_in_cluster(test, store=StoreConfig(quota_bytes=2 * SIZE + PIECE_BYTES))
