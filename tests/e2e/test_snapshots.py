@@ -10,12 +10,14 @@ import time
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from operator import getitem
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import trio
 
 from gossipcache import AsyncCache
 from gossipcache.client.commands.export.restarts import RESTART_TIMEOUT_S
+from gossipcache.client.library.snapshot import RESTART_POLL_INTERVAL_S
 from gossipcache.client.transport.api import ControlClient
 from gossipcache.errors import (
     EntryNotFound,
@@ -24,8 +26,10 @@ from gossipcache.errors import (
     PartialFailure,
     UsageError,
 )
+from gossipcache.requests import StatusRequest
 from gossipcache.testing import cluster
-from tests.e2e.cluster import wait_until
+from tests.control import call_api
+from tests.e2e.cluster import THROTTLED_RATE, wait_until
 from tests.e2e.test_spread import MIB, make_dataset, run, wait_until_empty
 
 pytestmark = pytest.mark.slow
@@ -34,6 +38,13 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(params=[False, True], ids=["plain", "spread"])
 def spread(request):
     return request.param
+
+
+@pytest.fixture
+def pause():
+    """Yield a mock that counts how often snapshots pause because their node is away."""
+    with mock.patch("gossipcache.client.library.snapshot.time", wraps=time) as module:
+        yield module.sleep
 
 
 @pytest.fixture(scope="module")
@@ -206,24 +217,33 @@ def test_version_outlasts_replaces_collections_and_a_restart(spread, tmp_path):
 
 
 @pytest.mark.parametrize("size", [100_000, 6 * MIB], ids=["mapping", "open file"])
-def test_reads_wait_for_their_node_to_restart(tmp_path, size):
+def test_reads_wait_for_their_node_to_restart(tmp_path, size, pause):
     files = make_dataset(tmp_path / "data", 12 * MIB // size, size)
 
     def read(path):
         with snapshot.open(path) as file:
             return file.read(MIB) + file.read()
 
-    with cluster(2, {"transfer.upload_rate": "2MiB/s"}) as (writer, reader):
+    def count_sent_bytes():
+        metrics = writer.client.send(StatusRequest()).metrics
+        return metrics["sent_bytes_piece"] + metrics["sent_bytes_inline"]
+
+    with cluster(2) as (writer, reader):
         writer.import_file(tmp_path / "data")
         with reader.snapshot("data") as snapshot, ThreadPoolExecutor(2) as pool:
+            # At this rate the reads would take six minutes, so the stop interrupts them.
+            call_api(writer.client, "PUT", "/v1/limits", body={"upload_rate": THROTTLED_RATE})
             contents = pool.map(read, files)
+            wait_until(lambda: count_sent_bytes() > 0, "the writer sends content")
             run(reader, "node", "stop")
             reader.kill()
+            wait_until(lambda: pause.called, "a read waits for its node")
+            call_api(writer.client, "PUT", "/v1/limits", body={"upload_rate": "none"})
             reader.start()
             assert list(contents) == list(files.values())
 
 
-def test_wait_for_a_stopped_node_ends_with_a_cancellation_or_the_timeout(tmp_path):
+def test_wait_for_a_stopped_node_ends_with_a_cancellation_or_the_timeout(tmp_path, pause):
     make_dataset(tmp_path / "data", 400, 10_000)
 
     async def cancel_read():
@@ -235,11 +255,10 @@ def test_wait_for_a_stopped_node_ends_with_a_cancellation_or_the_timeout(tmp_pat
     with cluster(2) as (writer, reader):
         writer.import_file(tmp_path / "data")
         with reader.snapshot("data", timeout_s=3) as snapshot:
-            started = time.monotonic()
             trio.run(cancel_read)
             with pytest.raises(NodeUnreachable):
                 snapshot["part-0/0399"]
-            assert time.monotonic() - started < RESTART_TIMEOUT_S / 2
+            assert 0 < pause.call_count * RESTART_POLL_INTERVAL_S < RESTART_TIMEOUT_S / 2
 
 
 def test_deletion_frees_the_space_and_ends_the_reads(pair, files):
