@@ -247,6 +247,9 @@ def test_second_run_adds_copies(importer, pair, tmp_path):
 
 def test_expiry_frees_the_shards(importer, pair, tmp_path):
     make_dataset(tmp_path / "data", 20, 30_000)
+    # With the short TTL at once, the shards could expire before we have seen them.
+    importer.import_file(tmp_path / "data", spread=True, ttl_s=1000)
+    assert sum(list_stored_bytes(pair)) >= 20 * 30_000
     importer.import_file(tmp_path / "data", spread=True, ttl_s=3)
     wait_until(lambda: sum(list_stored_bytes(pair)) < 30_000, "the shards have expired")
 
