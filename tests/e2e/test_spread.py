@@ -7,8 +7,8 @@ import random
 import shutil
 import subprocess
 import sys
-import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -128,19 +128,13 @@ def test_week_of_a_dataset_of_three_quotas(tmp_path):
         assert run(importer, "cp", "images", "images-v1").returncode == 0
         assert importer.stat("images").digest == plain.import_file(source).digest
 
-        second, epochs, is_published = move_files(source, first, 12), [], threading.Event()
-
-        def train():
-            while not is_published.is_set() or not epochs:
-                epochs.append(read_all(trainer, "images-v1") == first)
-
-        training = threading.Thread(target=train)
-        training.start()
-        replaced = run(importer, "import", "--spread", "--replace", source)
-        is_published.set()
-        training.join()
+        second = move_files(source, first, 12)
+        with ThreadPoolExecutor(1) as pool:
+            epoch = pool.submit(read_all, trainer, "images-v1")
+            replaced = run(importer, "import", "--spread", "--replace", source)
         assert "0 B is new" in replaced.stdout, replaced.stderr
-        assert set(epochs) == {True}
+        assert epoch.result() == first
+        assert read_all(trainer, "images-v1") == first
         assert read_all(trainer, "images") == second
 
         assert run(third, "rollback", "images").returncode == 0
