@@ -225,7 +225,11 @@ def test_mount_is_refused_inside_the_home(pair):
 def test_error_says_what_to_install(pair, tmp_path, monkeypatch, module, advice):
     (tmp_path / "mfusepy.py").write_text(module)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-    refused = run(pair[1], "mount", "data", tmp_path / "point")
+    # A forked command would ignore PYTHONPATH.
+    command = [sys.executable, "-m", "gossipcache", "--home", pair[1].home, "mount", "data"]
+    refused = subprocess.run(
+        [*command, tmp_path / "point"], capture_output=True, text=True, timeout=120, check=False
+    )
     assert refused.returncode == UsageError.exit_code
     assert advice in refused.stderr
 

@@ -6,7 +6,6 @@ import os
 import random
 import shutil
 import subprocess
-import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -24,6 +23,7 @@ from gossipcache.errors import (
 from gossipcache.testing import cluster
 from tests.e2e.cluster import wait_until
 from tests.fakes.permissions import run_unprivileged
+from tests.forkserver import PYTHON_MODULE_COMMAND, run_forked
 
 pytestmark = pytest.mark.slow
 
@@ -58,8 +58,8 @@ def move_files(directory, files, count):
 
 
 def run(node, *arguments):
-    command = [sys.executable, "-m", "gossipcache", "--home", node.home, *map(str, arguments)]
-    return subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    command = [*PYTHON_MODULE_COMMAND, "gossipcache", "--home", node.home, *arguments]
+    return run_forked(command, timeout_s=120)
 
 
 def read_all(node, name, tag=""):
