@@ -4,7 +4,6 @@ import random
 import re
 import shlex
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -25,6 +24,7 @@ from gossipcache.requests import (
 from gossipcache.testing import LocalNode, cluster
 from tests.e2e.cluster import wait_until
 from tests.embedded import read_metrics
+from tests.forkserver import PYTHON_MODULE_COMMAND, run_forked
 from tests.gateway.conftest import GatewayClient
 
 pytestmark = pytest.mark.slow
@@ -37,8 +37,8 @@ HIDDEN = ".gossipcache/"
 
 
 def run(node: LocalNode, *arguments: object) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "gossipcache", "--home", node.home, *arguments]
-    result = subprocess.run(list(map(str, command)), capture_output=True, text=True, check=False)
+    command = [*PYTHON_MODULE_COMMAND, "gossipcache", "--home", node.home, *arguments]
+    result = run_forked(list(map(str, command)), timeout_s=120)
     assert HIDDEN not in result.stdout + result.stderr
     return result
 
