@@ -89,7 +89,7 @@ class PathFilter(Struct, frozen=True, omit_defaults=True):
             is_root: Tells whether a path leads to `root` under another name.
         """
         for line in self.exclude[self.exclude_from_count :]:
-            inner = _strip_root(line, lambda path: path == root.name or is_root(path))
+            inner = _strip_root(line, root.name, is_root)
             if not inner or any(_is_ignored((line,), path, True) for path in excluded):
                 continue
             meant = next((path for path in selected if _is_ignored((inner,), path, False)), None)
@@ -139,13 +139,14 @@ def is_valid_line(line: str) -> bool:
     return False
 
 
-def _strip_root(line: str, is_root: Callable[[str], bool]) -> str | None:
+def _strip_root(line: str, root_name: str, is_root: Callable[[str], bool]) -> str | None:
     """Return the pattern for what `line` names, if that is a path through the root."""
     parts = line.split("/")
-    for count in range(1, len(parts)):
+    for count, name in enumerate(parts[:-1], 1):
         inner = "/" + "/".join(parts[count:])
-        # Nobody means to skip all of the root.
-        if parts[count - 1] and inner.strip("*/") and is_root("/".join(parts[:count])):
+        if not name or not inner.strip("*/"):  # Nobody means to skip all of the root.
+            continue
+        if name == root_name or is_root("/".join(parts[:count])):
             return inner if is_valid_line(inner) else None
     return None
 
