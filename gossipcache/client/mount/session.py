@@ -40,7 +40,7 @@ def load_fuse() -> Any:
             "cannot mount: mfusepy is not installed",
             "install gossipcache with its extra, as in: pip install '.[mount]'",
         ) from error
-    except failed_call() as error:
+    except OSError as error:  # That of mfusepy has no errno.
         raise UsageError("cannot mount: libfuse is not installed", _INSTALL_HINT) from error
 
 
