@@ -244,7 +244,8 @@ def test_expiry_frees_the_shards(importer, pair, tmp_path):
     # With the short TTL at once, the shards could expire before we have seen them.
     importer.import_file(tmp_path / "data", spread=True, ttl_s=1000)
     assert sum(list_stored_bytes(pair)) >= 20 * 30_000
-    importer.import_file(tmp_path / "data", spread=True, ttl_s=3)
+    (tmp_path / "data/new").write_text("The same content would keep its longer TTL.")
+    importer.import_file(tmp_path / "data", spread=True, ttl_s=3, replace=True)
     wait_until(lambda: sum(list_stored_bytes(pair)) < 30_000, "the shards have expired")
 
 

@@ -37,6 +37,7 @@ class Refused(Exception):
 
 def run_command(verb, daemon, tag, *operands):
     command = [sys.executable, "-m", "gossipcache", "--home", daemon.home.path, verb, "-t", tag]
+    command += ["--yes"] if "delete" in command else []
     finished = subprocess.run([*command, *operands], capture_output=True, timeout=120, check=False)
     if finished.returncode:
         raise Refused(finished.stderr)
