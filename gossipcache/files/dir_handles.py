@@ -6,16 +6,16 @@ from pathlib import PurePath
 from typing import Literal
 
 from gossipcache.errors import Conflict
-from gossipcache.files.stat_cache import is_replaced
 from gossipcache.system.filesystem import (
     DirHandle,
     Disk,
     DiskFile,
+    FileId,
     FileStat,
     OpenMode,
     RenameMode,
 )
-from gossipcache.system.os_errors import failed_call, suppress_failed_call
+from gossipcache.system.os_errors import failed_call
 
 _MAX_OPEN_DIRS = 32
 _MAX_KEPT_ANCESTORS = 14
@@ -44,8 +44,12 @@ class DirHandleCache:
         self.path = path
         self._open: dict[PathParts, DirHandle] = {}
         """The open handles, least recently used first."""
-        self._seen: dict[PathParts, FileStat | None] = {}
-        """Each directory as we last saw it."""
+        self._seen: dict[PathParts, tuple[FileId, int]] = {}
+        """The ID and owner of each directory. Inode numbers alone could be reused.
+
+        `is_replaced` would allow for FUSE, which renumbers directories. But it misses a directory
+        that is replaced within one tick of the clock, and we may be about to delete its files.
+        """
 
     def open(self, parts: PathParts) -> DirHandle:
         """Open a directory and return its handle.
@@ -126,38 +130,26 @@ class DirHandleCache:
 
     def _check_not_replaced(self, parts: PathParts, directory: DirHandle) -> DirHandle:
         file_stat = directory.stat()
-        if not _is_same_directory(self._seen.setdefault(parts, file_stat), file_stat):
+        found = ((0, 0), 0) if file_stat is None else (file_stat.file_id, file_stat.owner)
+        if self._seen.setdefault(parts, found) != found:
             directory.close()
             raise _make_moved_error(self.locate(parts))
         return directory
 
     def _add_to_cache(self, parts: PathParts, directory: DirHandle) -> DirHandle:
         if len(self._open) == _MAX_OPEN_DIRS:
-            self._close_handle(next(iter(self._open)))
+            self._open.pop(next(iter(self._open))).close()
         self._open[parts] = directory
         return directory
 
     def close_subdirectories(self) -> None:
         """Make `open` look up each name again. A handle follows a directory that is moved."""
         while self._open:
-            self._close_handle(next(iter(self._open)))
-
-    def _close_handle(self, parts: PathParts) -> None:
-        # FUSE may renumber a directory that is not open. Its ctime then tells that it is the same.
-        with closing(self._open.pop(parts)) as directory, suppress_failed_call():
-            self._seen[parts] = directory.stat() or self._seen[parts]
+            self._open.popitem()[1].close()
 
     def close(self) -> None:
-        while self._open:
-            self._open.popitem()[1].close()
+        self.close_subdirectories()
         self._root.close()
-
-
-def _is_same_directory(old: FileStat | None, new: FileStat | None) -> bool:
-    if old is None or new is None:
-        return old is new
-    # Another user's new directory could get the inode number of a removed one.
-    return (old.device, old.owner) == (new.device, new.owner) and not is_replaced(old, new)
 
 
 def _make_moved_error(path: PurePath) -> DirectoryMoved:

@@ -8,7 +8,6 @@ import errno
 import os
 import stat
 import tempfile
-from contextlib import closing
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -19,7 +18,6 @@ from gossipcache import send
 from gossipcache.client.commands.import_ import source_modes
 from gossipcache.errors import SourceChanged
 from gossipcache.files import scan
-from gossipcache.files.dir_handles import DirHandleCache
 from gossipcache.model.warnings import UNKNOWN_ACL_WARNING
 from gossipcache.system import disk
 from gossipcache.testing import cluster
@@ -107,17 +105,6 @@ def test_source_is_shared_when_its_inode_numbers_change(subtests, node, source, 
     convert = disk._to_file_stat
     monkeypatch.setattr(disk, "_to_file_stat", renumber)
     check_cells(subtests, {row: partial(check, row) for row in ROWS})
-
-
-def test_directory_is_reopened_when_it_was_renumbered_while_closed(tmp_path, monkeypatch):
-    with closing(DirHandleCache(disk.OsDisk().open_dir(tmp_path), tmp_path)) as directories:
-        directories.mkdir(("sub",)).create("file", 0o600).close()
-        directories.close_subdirectories()
-        convert = disk._to_file_stat
-        monkeypatch.setattr(
-            disk, "_to_file_stat", lambda found: dataclasses.replace(convert(found), inode=2**40)
-        )
-        assert directories.stat(("sub", "file")) is not None
 
 
 def test_source_is_changed_when_a_file_is_swapped_for_one_of_the_same_size_and_time(source):
