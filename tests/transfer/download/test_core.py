@@ -13,6 +13,7 @@ from gossipcache.protocol.messages.schedule import PieceNeed
 from gossipcache.protocol.swarm import CrossZonePlan
 from gossipcache.system.rate_limit import TokenBucket
 from gossipcache.transfer.download.core import (
+    MAX_BORROWED_PIECES,
     PARENT_OPEN_TIMEOUT_S,
     PARENT_QUEUE_TIMEOUT_S,
     PARENT_STALL_TIMEOUT_S,
@@ -229,6 +230,19 @@ def test_first_requests_of_several_downloads_share_the_rate_limit() -> None:
     assert requests == [[0], [], []]
     assert [requested_pieces(core.handle_timeout(100.0)) for core in cores[1:]] == [[0], []]
     assert requested_pieces(cores[2].handle_timeout(200.0)) == [0]
+
+
+def test_long_downloads_start_at_once_until_they_have_borrowed_enough() -> None:
+    limiter = TokenBucket(PIECE / 100, burst=0.0)
+    blob = SwarmSimulation(100, {}).manifest.manifest.blob
+    started_count = 0
+    for _ in range(2 * MAX_BORROWED_PIECES):
+        core = DownloadCore(CONFIG, blob, BUDGET, random.Random(0), limiter)
+        core.handle_event(StoreReady(0), 0.0)
+        core.handle_event(ParentsAssigned((A,)), 0.0)
+        core.handle_event(ChannelOpened(A, 0, 0.001), 0.0)
+        started_count += len(requested_pieces(core.handle_event(ParentHasPieces(A, 0b1), 0.0)))
+    assert started_count == 1 + MAX_BORROWED_PIECES
 
 
 def test_next_piece_is_requested_as_soon_as_rate_limit_allows() -> None:
