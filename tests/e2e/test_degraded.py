@@ -92,14 +92,14 @@ def test_unconditional_commands_work_with_one_warning(tmp_path: Path) -> None:
             f"import -i model --replace {new}",
             "rollback model",
             "cp model copy",
-            "mv copy step-3",
+            "mv copy step-30",
             "push model --to all",
             "delete --prefix step- --keep-last 1",
             "delete model",
         ):
             result = survivor.run(*command.split())
             assert (result.returncode, result.stderr) == (0, f"warning: {warning}\n"), command
-        assert [task.name for task in Cache(survivor.home.path).list()] == ["step-3"]
+        assert [task.name for task in Cache(survivor.home.path).list()] == ["step-30"]
 
 
 @pytest.mark.slow
