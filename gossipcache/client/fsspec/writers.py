@@ -102,7 +102,7 @@ class FileWriter(EntryWriter):
         self.full_name = fs.unstrip_protocol(path)
         if self._autocommit:
             self._loss_report.detach()  # In a reference cycle, it would precede `__del__`.
-            self._pid, self._thread = os.getpid(), threading.current_thread()
+            self._thread = threading.current_thread()
             self._fatal_error_at_open = _get_fatal_error()
             self._at_exit = finalize(self, _close_at_exit, WeakSet([self]))
             hold_until_finalized(self, self._find_node)

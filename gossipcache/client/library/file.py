@@ -353,8 +353,9 @@ class EntryWriter(io.BufferedIOBase):
         self._is_loss_unreported = False
         self._has_failed = False
         self._error_at_open = sys.exception()
+        self._pid = os.getpid()
         # Unlike `__del__`, this also runs for a file that is still alive when the program exits.
-        self._loss_report = finalize(self, report_loss, self.name, os.getpid())
+        self._loss_report = finalize(self, report_loss, self.name, self._pid)
         """Says that the file was dropped. It is detached once the caller knows the outcome."""
 
     @property
@@ -441,8 +442,8 @@ class EntryWriter(io.BufferedIOBase):
 
     def _abandon(self, error: BaseException) -> None:
         """Discard the content because `error` has ended the file's block."""
-        if _is_normal_end(error):
-            self._loss_report()
+        if _is_normal_end(error) and not (self._is_finished or self._has_failed):
+            report_loss(self.name, self._pid)
         self.discard()
 
     def __del__(self) -> None:
